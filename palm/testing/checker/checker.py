@@ -19,6 +19,7 @@ from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.arguments import blank_call
 from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.estimate import Estimate
 from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict, has_fault
 from palm.testing.checker.overlaps import describe_overlaps
@@ -44,8 +45,8 @@ REQUIRED_FAULT_PRIORITY = 0.3
 """The faults below this priority are a crash after each write and before each commit, a redelivery, and a pause, a
 refusal and a lost reply at each write. Most of the others repeat one of these at the neighbouring step.
 """
-USUAL_RUNS = 10
-"""The estimate for the required runs of a workload that has not started, and for those of a state not yet tried."""
+MARGIN_FOR_RUNS_LEFT, MARGIN_FOR_TIME = 2, 1.25
+"""The runs that are left reveal further ones and have longer states, and the next check may get a slower CPU."""
 RESERVED_RUNS = 12
 """An optional run does not start with fewer runs left, which it would need to settle a suspicion."""
 _OUT_OF_BUDGET = "the budget ended first"
@@ -95,14 +96,14 @@ class Report:
 
 
 class _Turn(NamedTuple):
-    """The next run of a workload. `runs` makes it, and then yields the next `required_runs`, which is an estimate."""
+    """The next run of a workload. `runs` makes it, and then yields the next `required_runs`, which is 0 at first."""
 
     is_optional: bool
     priority: float
     order: int
     item: Ranked
     runs: Iterator[int]
-    required_runs: int = USUAL_RUNS
+    required_runs: int = 0
 
 
 class Checker:
@@ -173,13 +174,24 @@ class Checker:
                 report.not_checked[function] = f"it is a task of {min(problems)}, which is not checked"
         if self._prober and not report.errors:
             report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
-        if not report.is_complete and any("the budget ended" in reason for reason in report.not_checked.values()):
-            untried = len(self._prober.states) * len(self._trials.evidence) if self._prober else 0
-            untried += len(self._prober.saved_calls) if self._prober else 0
-            report.runs_left = max(1, sum(turn.required_runs for turn in self._required_turns) + USUAL_RUNS * untried)
-            # Runs that are still to be made may reveal further ones.
-            report.budget_needed_s = ceil(self._trials.spent_s * (1 + 1.5 * report.runs_left / max(1, report.runs)))
+        # A function whose calls have all failed may work in a state that has yet to be tried.
+        is_probing = self._prober is not None and not self._prober.is_finished
+        needs_runs = any(is_probing or "the budget ended" in reason for reason in report.not_checked.values())
+        if needs_runs and not report.is_complete:
+            report.runs_left = max(1, self._estimate_runs_left())
+            left_s = MARGIN_FOR_RUNS_LEFT * report.runs_left * self._trials.run_s
+            report.budget_needed_s = ceil(MARGIN_FOR_TIME * (self._trials.spent_s + left_s))
         return report
+
+    def _estimate_runs_left(self) -> int:
+        estimate = Estimate(self._prober)
+        turns = (turn for turn in self._required_turns if not self._is_known_to_fail(turn.item))
+        runs = sum(turn.required_runs or estimate.runs_of(turn.item) for turn in turns)
+        # If the budget has ended during a state, the workloads of its cases are not planned yet.
+        items = ranked_workloads(self._prober.catalog) if self._prober else ()
+        required = {(item.workload, item.has_faults): item for item in items if not item.is_optional}
+        runs += sum(estimate.runs_of(item) for key, item in required.items() if key not in self._planned)
+        return runs + estimate.undiscovered_runs()
 
     @property
     def _required_turns(self) -> list[_Turn]:

@@ -20,6 +20,7 @@ MAX_NUMBER = 10_000_000
 MAX_NUMBERS = 4
 """How many numbers are tried in one argument of one call, each with its two neighbours."""
 
+_UNMATCHED = "a"
 _KEY = re.compile(r"(.*_)?(id|pk)")
 
 
@@ -38,6 +39,21 @@ def with_choices(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
     yield from (with_plausible_texts(subject, call.with_payload(variant)) for variant in payloads)
     for path, leaf in leaves(payload):
         yield from (call.replaced(path, text) for text in compared_with(leaf, trial) if type(text) is type(leaf) is str)
+
+
+def with_compared_texts(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
+    """Yield calls in which each string of a test's call is replaced with those that the function compares it with.
+
+    A test's value often matches the first of several comparisons, so the others have not run. Another value of its
+    `Literal` or enum reaches them, or else a string that matches nothing.
+    """
+    results = [answer.value for answer in trial.before]
+    choices = [dict(leaves(choice.payload)) for choice in with_choices(subject, call, trial)]
+    for path, leaf in leaves(call.resolved(results).payload):
+        if type(leaf) is str:
+            compared = compared_with(leaf, trial)
+            texts = [*compared, *(choice.get(path) for choice in choices), *([_UNMATCHED] if compared else [])]
+            yield from (call.replaced(path, text) for text in texts if type(text) is str and text != leaf)
 
 
 def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough: bool) -> Iterator[list[Call]]:

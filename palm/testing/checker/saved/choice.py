@@ -11,6 +11,7 @@ from palm.errors import BadRequest
 from palm.testing.checker.calls import Call, leaves, parse
 from palm.testing.checker.saved.records import Record
 from palm.testing.checker.saved.references import ReturnedIds
+from palm.testing.checker.saved.sample import sample_tests
 from palm.testing.checker.subject import Subject
 
 MAX_CALLS_PER_FUNCTION = 6
@@ -52,8 +53,8 @@ def choose_calls(file: Path, records: Sequence[Record], subject: Subject, before
     if not tests:
         raise BadRequest(_describe_mismatch(file, records, subject))
     by_function: dict[str, dict[Hashable, _Candidate]] = defaultdict(dict)
-    for test in sorted(tests):
-        for candidate in _candidates_in(tests[test][:MAX_CALLS_PER_TEST], subject, before):
+    for test in sample_tests([tests[name][:MAX_CALLS_PER_TEST] for name in sorted(tests)]):
+        for candidate in _candidates_in(test, subject, before):
             saved = candidate.saved
             by_function[saved.call.function].setdefault((saved.before, saved.call, saved.after[:1]), candidate)
     chosen = [saved for candidates in by_function.values() for saved in _most_varied(list(candidates.values()))]

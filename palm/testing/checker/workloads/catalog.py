@@ -81,6 +81,8 @@ class Catalog:
         reached = {footprint.path, *footprint.details}
         if reached - self._reached - self._reached_by_saved:
             self.cases.append(case)
+        elif case.is_steered:  # no test has chosen its values
+            return
         elif case.changes_state:
             self.add_race(case, case.call)
         self._reached_by_saved.update(reached)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -24,6 +25,7 @@ class RunsLeft:
 
     values: int = MAX_EXPERIMENTS
     lengths: int = MAX_LENGTH_EXPERIMENTS
+    saved: int = MAX_EXPERIMENTS
 
 
 class Experiments:
@@ -51,6 +53,26 @@ class Experiments:
             self._vary_lengths(parent)
             for case in self._catalog.cases[first_new:]:
                 if not case.has_failed and all(case.call != other.call for other in parents):
+                    parents.append(case)
+
+    def steer_saved(self, saved: Case, next_calls: Sequence[Call]) -> None:
+        """Give a test's call the strings that its function compares, and then each call that takes a new branch."""
+        subject = self._catalog.subject
+        parents, arcs = [saved], set(saved.arcs)
+        self._tried[saved.call] = saved
+        for parent in parents:  # the list grows
+            with_texts = steering.with_compared_texts(subject, parent.call, parent.trial)
+            with_keys = keys.with_compared_keys(subject, parent.call, parent.trial)
+            for call in filter(self._is_new_and_valid, dict.fromkeys([*with_texts, *with_keys])):
+                if not self._runs_left.saved:
+                    return
+                self._runs_left.saved -= 1
+                if (trial := self._trials.experiment(Workload(saved.before, (call,)), saved.trial)) is None:
+                    continue
+                self._tried[call] = case = saved._replace(call=call, trial=trial, is_steered=True)
+                self._catalog.keep_saved(case, self._base, next_calls)
+                if not case.arcs <= arcs:
+                    arcs |= case.arcs
                     parents.append(case)
 
     def _vary_choices_and_keys(self, parent: Case) -> None:

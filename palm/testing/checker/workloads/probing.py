@@ -99,7 +99,9 @@ class Prober:
             self._with_failed_saved_call.add(call.function)
             self.saved_failures.append(_describe_error(answer))
         case = Case(saved.before, call, trial, self._likely_arguments(base))
-        self.catalog.keep_saved(case, base, _next_calls(saved, base))
+        next_calls = _next_calls(saved, base)
+        self.catalog.keep_saved(case, base, next_calls)
+        Experiments(self._trials, self.catalog, base, self._runs_left[call.function]).steer_saved(case, next_calls)
 
     def _probe_next_state(self) -> None:
         """Try all functions in one more state."""
