@@ -11,18 +11,17 @@ import re
 import sqlite3
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from palm.sim.services.postgres.server import NAME, shared_server
-from palm.sim.services.postgres.wire import Wire, startup_message
 from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.tasks.names import task_name
 from palm.tasks.records import parse_queue
 from palm.testing.checker.calls import leaves, parse
+from palm.testing.checker.inspector import Inspector
 from palm.testing.simulate import Simulation
 
 RESULT, TASK = "result", "task"
@@ -68,19 +67,18 @@ class Fact(NamedTuple):
         return f"{self.kind} {self.place}".strip() + f": {content or 'empty'}" + " (expires)" * self.expires
 
 
-def read_state(sim: Simulation) -> list[Fact]:
-    readers = (_files, _postgres, _redis, _store, _http, _mail, _tasks)
-    return [fact for reader in readers for fact in reader(sim)]
+def read_state(sim: Simulation, inspector: Inspector) -> list[Fact]:
+    rows = _postgres(inspector) if sim.services.postgres_url else ()
+    return [*_files(sim), *rows, *_redis(sim), *_store(sim), *_http(sim), *_mail(sim), *_tasks(inspector)]
 
 
-def offset_sequences(sim: Simulation, first: int) -> None:
+def offset_sequences(sim: Simulation, inspector: Inspector, first: int) -> None:
     """Make PostgreSQL's generated keys large, so that they can be told from other numbers and be masked."""
     if sim.services.postgres_url:
-        with closing(_connect_postgres()) as database:
-            database.query(
-                f"SELECT setval(seqrelid, {first} + 1000 * row_number() OVER (ORDER BY seqrelid::regclass::text)) "
-                "FROM pg_sequence WHERE seqmax >= 2147483647 AND seqrelid::regclass::text NOT LIKE 'palm\\_%'"
-            )
+        inspector.query_postgres(
+            f"SELECT setval(seqrelid, {first} + 1000 * row_number() OVER (ORDER BY seqrelid::regclass::text)) "
+            "FROM pg_sequence WHERE seqmax >= 2147483647 AND seqrelid::regclass::text NOT LIKE 'palm\\_%'"
+        )
 
 
 def sqlite_files(sim: Simulation) -> list[Path]:
@@ -93,9 +91,9 @@ def row_id_of(database: sqlite3.Connection, table: str) -> str:
     return keys[0][0] if [kind for _, kind in keys] == ["INTEGER"] else ""
 
 
-def waiting_tasks(sim: Simulation) -> list[str]:
+def waiting_tasks(inspector: Inspector) -> list[str]:
     """Return the names of the tasks that were enqueued, and of which none has ever started."""
-    rows = _query_journal(sim, "SELECT queue, payload, attempts FROM palm_tasks WHERE state != 'cancelled'")
+    rows = inspector.query_tasks("SELECT queue, payload, attempts FROM palm_tasks WHERE state != 'cancelled'")
     attempts = Counter[str]()
     for queue, payload, count in rows:
         route = parse_queue(queue).text
@@ -146,19 +144,10 @@ def _omits(statements: list[str], table: str, column: str) -> bool:
     return bool(named) and all(columns and column not in re.findall(r"\w+", columns) for columns in named)
 
 
-def _connect_postgres() -> Wire:
-    wire = shared_server().connect()
-    wire.exchange(startup_message(NAME, NAME))
-    return wire
-
-
-def _postgres(sim: Simulation) -> Iterator[Fact]:
-    if sim.services.postgres_url:
-        with closing(_connect_postgres()) as database:
-            database.query("SET lock_timeout = '5s'")
-            for table in map(bytes.decode, database.query(_POSTGRES_TABLES)):
-                rows = database.query(f"SELECT to_json(palm_row) FROM {table} palm_row")
-                yield from (Fact.of("table", table, parse(row)) for row in rows)
+def _postgres(inspector: Inspector) -> Iterator[Fact]:
+    for table in map(bytes.decode, inspector.query_postgres(_POSTGRES_TABLES)):
+        rows = inspector.query_postgres(f"SELECT to_json(palm_row) FROM {table} palm_row")
+        yield from (Fact.of("table", table, parse(row)) for row in rows)
 
 
 def _redis(sim: Simulation) -> Iterator[Fact]:
@@ -229,12 +218,7 @@ def _mail(sim: Simulation) -> Iterator[Fact]:
             yield Fact.of("mail", "", {"to": mail["X-RcptTo"], "subject": mail["Subject"], "text": text})
 
 
-def _tasks(sim: Simulation) -> Iterator[Fact]:
+def _tasks(inspector: Inspector) -> Iterator[Fact]:
     sql = "SELECT server, state, payload FROM palm_tasks WHERE state IN ('scheduled', 'failed')"
-    for server, state, payload in _query_journal(sim, sql):
+    for server, state, payload in inspector.query_tasks(sql):
         yield Fact.of(TASK, server, {"state": state, "payload": parse(bytes(payload))})
-
-
-def _query_journal(sim: Simulation, sql: str) -> Sequence[Any]:
-    with closing(sim.journal) as journal, journal.transaction(read_only=True) as tx:
-        return tx.execute(sql)

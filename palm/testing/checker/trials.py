@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 
 from palm import errors
 from palm.core.application_errors import label_of
-from palm.ports.journal import Journal
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.timeline.explain import cite
@@ -34,6 +33,7 @@ from palm.testing.checker.django_project import has_tasks, start_workers
 from palm.testing.checker.evidence import Evidence
 from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
+from palm.testing.checker.inspector import Inspector
 from palm.testing.checker.library_state import LibraryState
 from palm.testing.checker.reach.tracing import Executed, tracing
 from palm.testing.checker.service_ids import endpoint_of
@@ -282,9 +282,9 @@ class Trials:
         trial = Trial()
 
         def body(sim: Simulation, fixtures: object) -> None:
-            with self._guard.serving(sim):
+            with self._guard.serving(sim), closing(_Caller(self.subject, sim, trial, script)) as caller:
                 try:
-                    _Caller(self.subject, sim, trial, script).run(workload, plan, self._has_workers(workload))
+                    caller.run(workload, plan, self._has_workers(workload))
                 finally:
                     self._connections.close()
                     refused = [*self._guard.refusals, *refused_in(sim.cluster.world.kernel)]
@@ -339,6 +339,10 @@ class _Caller:
     def __init__(self, subject: Subject, sim: Simulation, trial: Trial, script: Script) -> None:
         self._subject, self._sim, self._trial, self._script = subject, sim, trial, script
         self._process: Process | None = None
+        self._inspector = Inspector(sim)
+
+    def close(self) -> None:
+        self._inspector.close()
 
     def run(self, workload: Workload, plan: Plan, has_workers: bool) -> None:
         sim, trial, script = self._sim, self._trial, self._script
@@ -348,12 +352,12 @@ class _Caller:
         self._start(has_workers)
         for call in workload.before:
             trial.before += self._call_all([call])
-        offset_sequences(sim, 1_000_000 * (1 + plan.seed % 1000))
+        offset_sequences(sim, self._inspector, 1_000_000 * (1 + plan.seed % 1000))
         if script.advanced is not None:
             trial.advances = advance(script.advanced, sim, self._subject.name)
         for server in sim.services.http.values():
             server.is_doubled = lambda request: endpoint_of(request) in script.doubled_endpoints
-        waiting_before = waiting_tasks(sim) if is_plain else []
+        waiting_before = waiting_tasks(self._inspector) if is_plain else []
         first = len(sim.timeline.executions)
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
         settles_last = script.defers_tasks or script.is_hurried
@@ -369,11 +373,11 @@ class _Caller:
                 trial.answers = [self._retried(answer, plan) for answer in trial.first_answers]
         finally:
             trial.executions = sim.timeline.executions[first:]
-        trial.state = read_state(sim)
+        trial.state = read_state(sim, self._inspector)
         if is_plain:
             trial.files = set(map(file_name, file_paths(sim)))
             # A task of the server itself that does not start in time is checked by direct calls.
-            waiting = (name for name in waiting_tasks(sim) if not self._subject.has_task(name))
+            waiting = (name for name in waiting_tasks(self._inspector) if not self._subject.has_task(name))
             trial.waiting_tasks = [name for name in waiting if name not in waiting_before]
             servers = sim.services.redis.items()
             trial.redis_urls = tuple(
@@ -470,21 +474,19 @@ class _Caller:
         sim = self._sim
         threads_end_s = sim.now + (PATIENT_WAIT_S if self._script.is_patient else QUICK_WAIT_S)
         tasks_end_s, step_s = sim.now + LONGEST_WAIT_S, _POLL_S
-        with closing(sim.journal) as journal:
-            while sim.now < tasks_end_s:
-                sim.run(step_s)
-                task_s = _next_task_s(journal)
-                if not sim.timeline.running and task_s > tasks_end_s and self._is_idle_for(threads_end_s - sim.now):
-                    return
-                step_s = max(min(2 * step_s, 1), task_s - sim.now if task_s <= tasks_end_s else 0)
+        while sim.now < tasks_end_s:
+            sim.run(step_s)
+            task_s = _next_task_s(self._inspector)
+            if not sim.timeline.running and task_s > tasks_end_s and self._is_idle_for(threads_end_s - sim.now):
+                return
+            step_s = max(min(2 * step_s, 1), task_s - sim.now if task_s <= tasks_end_s else 0)
 
     def _is_idle_for(self, seconds: float) -> bool:
         # Waiting for the client's own timers would keep calls so far apart that short-lived keys expire in between.
         return seconds <= 0 or self._sim.idle_time.next_timer_ns(self._process) / NANOSECONDS > self._sim.now + seconds
 
 
-def _next_task_s(journal: Journal) -> float:
+def _next_task_s(inspector: Inspector) -> float:
     sql = f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}"
-    with journal.transaction(read_only=True) as tx:
-        [(due_s,)] = tx.execute(sql)
+    [(due_s,)] = inspector.query_tasks(sql)
     return float("inf") if due_s is None else float(due_s - EPOCH_NS / NANOSECONDS)
