@@ -27,6 +27,7 @@ from palm.named_jobs.frame_warnings import FrameWarnings
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.job_types import JobTypes, fetch_columns
 from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.named_jobs.merge import Merge
@@ -252,7 +253,7 @@ class NamedJobRunner:
         # often than this clock ticks.
         shared.journal.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
         tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.journal.commits, job.id])
-        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, RecordKind.MERGE_PROGRESS])
+        JobRecords(job.id, RecordKind.MERGE_PROGRESS).clear(tx)
         if tx.execute("SELECT 1 FROM palm_streams WHERE job = ?", [job.id]):  # a new stream waits for its servers first
             save_owner(job.id, self._core, tx)
         chunks_query = "SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id]
