@@ -161,6 +161,11 @@ class Continues(Protocol):
     @property
     def name(self) -> str: ...
 
+    @property
+    def container(self) -> str | None:
+        """The Azure container of the source, if its URL has one."""
+        ...
+
     def is_in(self, description: str) -> bool:
         """Whether a source with this description makes the same request."""
         ...

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Callable, Sequence
 
 from palm.errors import BadRequest, did_you_mean
+from palm.named_jobs.azure_containers import container_in
 from palm.named_jobs.connector import Connector, Continues, Sink
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.incremental import record_finish
@@ -89,9 +90,10 @@ def take_over(tx: Transaction, namespace: str, continues: Continues, root: str) 
     earlier = _lock_finished(tx, namespace, continues.name)
     _check_earlier(tx, namespace, earlier)
     earlier_root, files = continues.export_files(tx, earlier.id, earlier.source)
+    _check_container(earlier, continues)
     _check_roots(earlier.name, [earlier_root], root)
     if not is_continued(earlier):  # otherwise its successor has been deleted
-        tx.defer("UPDATE palm_jobs SET source = ? WHERE id = ?", [earlier.source + CONTINUED_SUFFIX, earlier.id])
+        tx.defer("UPDATE palm_jobs SET source = source || ? WHERE id = ?", [CONTINUED_SUFFIX, earlier.id])
     pin(tx, earlier.id)
     return Inheritance(load_roots(tx, earlier.id) | {earlier.token: earlier_root}, files)
 
@@ -99,6 +101,7 @@ def take_over(tx: Transaction, namespace: str, continues: Continues, root: str) 
 def carry_over(tx: Transaction, job: JobInfo, continues: Continues, root: str) -> Inheritance:
     """Return the inheritance of a job that has sent nothing and is created again with corrected settings."""
     roots = load_roots(tx, job.id)
+    _check_container(job, continues)
     _check_roots(continues.name, list(roots.values()), root)
     _, files = continues.export_files(tx, job.id, job.source)
     return Inheritance(roots, files)
@@ -193,6 +196,17 @@ def _check_earlier(tx: Transaction, namespace: str, job: JobInfo) -> None:
         raise _refusal(job.name, f"it has keyed state, which would be lost: {NEW_FOLDER}")
     if is_continued(job) and (successor := find_successor(tx, namespace, job)):
         raise _refusal(job.name, f"{successor!r} already continues it: pass continues={successor!r}")
+
+
+def _check_container(job: JobInfo, continues: Continues) -> None:
+    """Compare the part of an Azure URL that the roots lack."""
+    known = container_in(job.source)
+    if known and continues.container and known != continues.container:
+        raise _refusal(
+            continues.name,
+            f"its files are in the container {known!r}, and not in {continues.container!r}: correct the path, or omit "
+            "continues= if all files there are new",
+        )
 
 
 def _check_roots(name: str, earlier_roots: list[str], root: str) -> None:

@@ -18,6 +18,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
+from palm.named_jobs.azure_containers import as_stored
 from palm.named_jobs.incremental import LastRun, load_last_run
 from palm.named_jobs.job_records import join_sql, value_sql
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
@@ -51,6 +52,7 @@ _FAILED_KEYS = (
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
     f"{value_sql(RecordKind.MERGE_PROGRESS)}, {value_sql(RecordKind.DIRECT, DirectRecord.SHARE)}, "
+    f"{value_sql(RecordKind.DESCRIPTIONS)}, "
     "(SELECT count(DISTINCT rejected.id) FROM palm_rejected_results AS rejected "
     f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS} + "
     f"(SELECT count(*) FROM palm_stream_failures WHERE job = palm_jobs.id AND is_queued = 0 AND {RETRIABLE_STEPS}), "
@@ -382,13 +384,16 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
 
 
 def _info_of(row: Row, now: float) -> JobInfo:
-    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, share, *counts = row
-    failed_results, sent, *ended = counts
+    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, share, *rest = row
+    descriptions, failed_results, sent, *ended = rest
     sent = max(0, sent)  # see `continuation.pin`
     if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)
+    if descriptions is not None:
+        full_source, sinks = unpack(descriptions)
+        source = full_source + source.removeprefix(as_stored(full_source))  # a continued job has a suffix
     merging = merging.decode() if merging and state == "running" else ""
     if share is not None and not sent and state != "finished":  # files that cannot be read are not counted as left
         share = 0

@@ -17,6 +17,7 @@ from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception
 from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
 from palm.named_jobs import continuation, incremental
+from palm.named_jobs.azure_containers import are_same, as_stored, save_descriptions
 from palm.named_jobs.changed_jobs import advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
@@ -208,9 +209,9 @@ class NamedJobRunner:
         changes = [
             f"its {setting} was {before!s:.300}, but is now {now!s:.300}"
             for setting, before, now, is_same in (
-                ("source", source, self._source, source == self._source),
+                ("source", source, self._source, are_same([source], [self._source])),
                 ("route", job.route, self._spec.route, parse_route(job.route) == self._route),
-                ("list of sinks", job.sinks, self._sinks, job.sinks == self._sinks),
+                ("list of sinks", job.sinks, self._sinks, are_same(job.sinks, self._sinks)),
             )
             if not is_same
         ]
@@ -226,6 +227,7 @@ class NamedJobRunner:
         condition = ""
         if last_commit is not None:  # the owner is the same if an attempt has succeeded without a reply
             condition = f"WHERE palm_jobs.commits = {last_commit:d} OR palm_jobs.owner = excluded.owner "
+        source, sinks = as_stored(self._source), json.dumps(list(map(as_stored, self._sinks)))
         insert = partial(
             tx.execute,
             "INSERT INTO palm_jobs "
@@ -233,7 +235,7 @@ class NamedJobRunner:
             "VALUES (?, ?, ?, ?, ?, ?, ?, 'running', ?, ?) ON CONFLICT (namespace, name) DO UPDATE "
             "SET owner = excluded.owner, state = 'running', error = '', updated_at = excluded.updated_at "
             f"{condition}RETURNING is_read, commits, retries, acked",
-            [*key, owner[:8], self._source, json.dumps(self._spec.route), json.dumps(self._sinks), owner, now, now],
+            [*key, owner[:8], source, json.dumps(self._spec.route), sinks, owner, now, now],
         )
         # Write the row before reading it. The write waits for any commit by the previous owner, and prevents further
         # ones.
@@ -246,6 +248,8 @@ class NamedJobRunner:
             row = insert()
             job, position = self._find_job(tx)
         assert job is not None, "the job has just been inserted"
+        if not job.ledger.sent:  # a job of an earlier release gets them when it finishes, so that a typo does not last
+            save_descriptions(tx, job.id, self._source, self._sinks)
         if inheritance is not None:
             inheritance.save(tx, job.id)
         [(is_read, commits, shared.journal.retries, shared.open_messages.acked)] = row
@@ -376,6 +380,7 @@ class NamedJobRunner:
 
     def _record_finish(self, shared: SharedState, claim: Claim, tx: Transaction) -> JobInfo:
         _record_end(shared, claim, "finished", "", tx)
+        save_descriptions(tx, claim.job.id, self._source, self._sinks)
         if shared.traits.is_stateful:
             forget_status(tx, claim.job.id)
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())

@@ -77,6 +77,9 @@ class RecordKind(IntEnum):
     EARLIER_JOBS = -115
     """`(0, the token of a job that this one continues, directly or not)`: the root of that job's source, as text."""
 
+    DESCRIPTIONS = -116
+    """`(0, "")`: `Descriptions`, if any of them has an Azure container."""
+
     FOLDER = -120
     """`(checksum of the sink, a key of its choice)`: bytes with which a file sink tracks its folder."""
 
@@ -144,6 +147,13 @@ class FinishedFile(msgspec.Struct, array_like=True, gc=False):
 
 
 # -- jobs -------------------------------------------------------------------------------------------------------------
+
+
+class Descriptions(NamedTuple):
+    """The descriptions of a job's source and sinks, with the containers that those in `palm_jobs` lack."""
+
+    source: str
+    sinks: list[str]
 
 
 class OwnerRecord(NamedTuple):

@@ -6,6 +6,7 @@ import dataclasses
 import logging
 import os
 from functools import cache, partial
+from itertools import takewhile
 from typing import Any, ClassVar, Mapping, Sequence
 
 from palm.connectors.files.formats.format_table import FORMATS
@@ -18,6 +19,7 @@ from palm.connectors.files.source.incremental_source import IncrementalSource
 from palm.connectors.files.storage.locations import FileInfo, Location, absolute_url, error_text, without_secrets
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError
+from palm.named_jobs.azure_containers import container_in, without_container
 from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink, SourceJournal
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import Field
@@ -126,7 +128,6 @@ class Files(FileConnector):
             raise BadRequest(f"incremental is {incremental!r:.80}: use True or False")
         if continues is not None:
             _check_continues(continues, is_incremental=incremental)
-            self._palm_continues = EarlierJob(continues, partial(self._locate, is_output=False))
         write_options = WriteOptions.from_arguments(replace=replace, partition_by=partition_by)
         if incremental and write_options != WriteOptions():
             raise BadRequest(
@@ -144,6 +145,9 @@ class Files(FileConnector):
             date_format=date_format, spreadsheet=spreadsheet, chunk=chunk, quoting=quoting, nulls=nulls,
             select=None if select is None else Selection.of(select),
         )  # fmt: skip
+        if continues is not None:
+            container = container_in(Files.describe(self))
+            self._palm_continues = EarlierJob(continues, partial(self._locate, is_output=False), container)
         self._storage_options = dict(storage_options or {})
         self._types = JobTypes()
         self._sinks: Sequence[Sink] = ()
@@ -207,7 +211,10 @@ class Files(FileConnector):
                 raise BadRequest(
                     f"{self} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl', without chunk="
                 )
-            self._sink = FileSink(self._locate(is_output=True), self._options, job, self._palm_write_options)
+            location = self._locate(is_output=True)
+            if _needs_own_records(self, job.sinks):
+                location.key = location.url
+            self._sink = FileSink(location, self._options, job, self._palm_write_options)
             self.linger_s = self._sink.linger_s
 
     def close(self) -> None:
@@ -316,6 +323,23 @@ def _open_source(files: Files) -> FileSource:
         raise BadRequest(f"{files} cannot be inside another source: pass it to run() or Merge, or subclass Files")
     location, listing = internals.list_input()
     return IncrementalSource(location, files._options, files._types, hinted_fields, listing, files._palm_journal)
+
+
+def _needs_own_records(sink: Files, sinks: Sequence[Sink]) -> bool:
+    """Whether an earlier sink of the job has the same path in another container, and so the same `Location.key`.
+
+    Equal folders that are only added to can share their records, as they did in release 0.9.0.
+    """
+    url = without_secrets(sink._url)
+    for other in takewhile(lambda other: other is not sink, sinks):
+        if not isinstance(other, Files):
+            continue
+        other_url = without_secrets(other._url)
+        has_same_key = other_url != url and without_container(other_url) == without_container(url)
+        is_equal_folder = not sink.is_one_file and sink._palm_write_options == other._palm_write_options
+        if has_same_key and (sink.replaces_folder or not is_equal_folder):
+            return True
+    return False
 
 
 def _check_continues(continues: object, *, is_incremental: bool) -> None:

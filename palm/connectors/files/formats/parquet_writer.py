@@ -102,11 +102,11 @@ class FolderSchema:
     if that has a time zone, the earlier files are written again with it.
     """
 
-    def __init__(self, job: JobContext, url: str) -> None:
+    def __init__(self, job: JobContext, location: Location) -> None:
         self._job = job
-        self._url = url
+        self._url = location.url
         self._records = JobRecords(job.id, RecordKind.PARQUET_SCHEMA)
-        self._key = (zlib.crc32(ascii(url).encode()), b"")
+        self._key = (zlib.crc32(ascii(location.key).encode()), b"")
 
     def adopt(self, serialized: bytes, files: WrittenFiles | None) -> bool:
         """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""

@@ -31,7 +31,7 @@ class BackfillCheck:
         self._location = location
         self._layout = layout
         self._job = job
-        self._state = SinkState(job, location.url)
+        self._state = SinkState(job, location.key)
         self._recorded: set[str] = set()
 
     def add(self, partitions: Iterable[str]) -> None:

@@ -217,7 +217,7 @@ class FileSink:
     def _folder_schema(self) -> FolderSchema:
         from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
 
-        return FolderSchema(self._job, self._location.url)
+        return FolderSchema(self._job, self._location)
 
     # -- the files that the workers of a direct job have written to the hidden directory ------------------------------
 
@@ -373,7 +373,7 @@ class FileSink:
         with self._job.journal.transaction(read_only=True) as tx:
             rows = tx.execute(
                 "SELECT last_part FROM palm_merged_files JOIN palm_jobs ON id = job WHERE token = ? AND path = ?",
-                [self._job.token, self._location.url],
+                [self._job.token, self._location.key],
             )
         return rows[0][0] if rows else None
 
@@ -383,7 +383,7 @@ class FileSink:
                 """INSERT INTO palm_merged_files (job, path, last_part) SELECT id, ?, ? FROM palm_jobs WHERE token = ?
                 ON CONFLICT (job, path) DO UPDATE SET last_part = excluded.last_part
                 WHERE palm_merged_files.last_part = ? RETURNING job""",
-                [self._location.url, last, self._job.token, before],
+                [self._location.key, last, self._job.token, before],
             )
         if not changed:
             raise ConnectorError(f"another process has written {self._location.url} or deleted the job")

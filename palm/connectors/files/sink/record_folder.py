@@ -59,7 +59,7 @@ class RecordFolder:
         self, location: Location, format: Format, options: WriteOptions, scratch: str, job: JobContext
     ) -> None:
         self._location, self._format, self._scratch, self._job = location, format, scratch, job
-        self._state = SinkState(job, location.url)
+        self._state = SinkState(job, location.key)
         self._columns = options.partition_by
         self._layout = FolderLayout(location, options.partition_by)
         self._partitioner = Partitioner(options.partition_by, location, format) if options.partition_by else None
@@ -199,7 +199,7 @@ class RecordFolder:
     def schema(self) -> FolderSchema:
         from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
 
-        return FolderSchema(self._job, self._location.url)
+        return FolderSchema(self._job, self._location)
 
     def written_files(self, types: ColumnType) -> WrittenFiles:
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow

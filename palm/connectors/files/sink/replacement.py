@@ -39,7 +39,7 @@ class Replacement:
         self._layout = layout
         self._scratch = scratch
         self._job = job
-        self._state = ReplacementState(SinkState(job, location.url))
+        self._state = ReplacementState(SinkState(job, location.key))
 
     def open(self) -> None:
         """Record the old files if this is the job's first start, or else complete an interrupted replacement."""

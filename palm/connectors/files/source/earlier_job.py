@@ -28,6 +28,7 @@ class EarlierJob:
 
     name: str
     locate: Callable[[], Location]
+    container: str | None = None
 
     def is_in(self, description: str) -> bool:
         return f", continues={self.name!r}" in description

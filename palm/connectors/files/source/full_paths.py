@@ -6,6 +6,7 @@ import glob
 from typing import Sequence
 
 from palm.connectors.files.storage.locations import Location, absolute_url, is_chained, matcher_for
+from palm.named_jobs.azure_containers import without_container
 
 
 def root_of(location: Location) -> str:
@@ -35,6 +36,7 @@ def infer_root(url: str, names: Sequence[str]) -> str:
 
 def _split(url: str) -> tuple[str, str]:
     """Return text that identifies a URL's filesystem, and the path in it."""
+    url = without_container(url)
     archives: list[str] = []
     if is_chained(url):
         links = url.split("::")

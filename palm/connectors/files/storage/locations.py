@@ -24,11 +24,12 @@ from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
+from palm.named_jobs.azure_containers import CONTAINER_PATTERN, without_container
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
 _PACKAGES = {"zstd": "backports.zstd", "lz4": "lz4"}
 _ZIP_SIGNATURE = b"PK\x03\x04"
-_SECRETS = re.compile(r"(?<=://)[^/]*@|(?<=[?&])[^=&/]+=[^&]*")
+_SECRETS = re.compile(rf"(?P<kept>{CONTAINER_PATTERN})|(?<=://)[^/]*@|(?<=[?&])[^=&/]+=[^&]*")
 _BOOKKEEPING = re.compile(
     r"(^|/)_(SUCCESS|temporary|metadata|common_metadata|delta_log|spark_metadata|(started|committed)_\w+)(/|$)"
     r"|_\$folder\$$|(^|/)$"
@@ -89,8 +90,8 @@ def is_chained(url: str) -> bool:
 
 
 def without_secrets(url: str) -> str:
-    """Remove the user, password and query parameters from a URL."""
-    return _SECRETS.sub("", url) if "://" in url else url
+    """Remove the user, password and query parameters from a URL. An Azure container only looks like a user."""
+    return _SECRETS.sub(r"\g<kept>", url) if "://" in url else url
 
 
 def error_text(error: BaseException) -> str:
@@ -124,6 +125,8 @@ class Location:
         from fsspec.implementations.local import LocalFileSystem  # imported late, because most programs use no files
 
         self.url = without_secrets(url)
+        self.key = without_container(self.url)
+        """The URL under which a job stores the records of a sink."""
         self.is_http = url.startswith(("http://", "https://"))
         url, mark, query = url.partition("?") if self.is_http else (url, "", "")
         self._query = mark + query
