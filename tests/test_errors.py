@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import copy
 import pickle
+import traceback
 from collections.abc import Iterator
 
 import pytest
 
 from palm import errors
 from palm.errors import Compacted, HandlerFailed, MessageFailed, PalmError
+from palm.wire.failure import shorten
 
 
 def kinds(kind: type[PalmError]) -> Iterator[type[PalmError]]:
@@ -90,3 +92,17 @@ def test_exception_without_a_message_is_shown_by_name() -> None:
     """A bare `assert` raises such an exception."""
     error = HandlerFailed(kind="AssertionError", text="", server="shop", function="f", instance="i")
     assert str(error) == "shop.f raised AssertionError (instance i, attempt 1)"
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+@pytest.mark.parametrize("limit", [500, 1_000, 100_000])
+@pytest.mark.parametrize("depth", [1, 3])
+def test_frames_of_nested_calls_can_be_removed(is_grouped: bool, limit: int, depth: int) -> None:
+    trace = TRACE
+    for _ in range(depth):
+        try:
+            raise HandlerFailed(kind="ValueError", text="x" * 600, remote_traceback=trace)
+        except HandlerFailed as error:
+            trace = "".join(traceback.format_exception(ExceptionGroup("calls", [error]) if is_grouped else error))
+    assert "in price" in trace and errors.without_nested_frames(trace).count("raise HandlerFailed") == 1
+    assert "in price" not in errors.without_nested_frames(shorten(trace, limit))
