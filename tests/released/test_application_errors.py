@@ -82,3 +82,12 @@ def test_only_tasks_with_faults_raise_an_alert(loans):
     with pytest.raises(palm.HandlerFailed):
         client.enqueue("loans.bug", b"").result(timeout=120)
     assert alerts_and_failed_servers() == (["1 failed task of loans"], ["loans"])
+
+
+@pytest.mark.parametrize("command", ["tasks show seven", "jobs show rows"])
+def test_commands_show_the_status_and_details(loans, command):
+    _, _, url = loans
+    shown = subprocess.check_output([sys.executable, "-m", "palm", *command.split(), "--journal", url, "--json"])
+    compact = b"".join(shown.split())
+    assert b'"error":"HandlerFailed"' in compact and b'"status":404,"details":{"id":7}' in compact
+    assert b"_classes" not in compact

@@ -271,3 +271,11 @@ def test_traceback_shows_the_servers_frames(client):
         assert str(error).endswith("attempt 1)") and not hasattr(error, "__notes__")
     own_frames = without_nested_frames(nested.remote_traceback)
     assert "in relay" in own_frames and "in bug" not in own_frames
+
+
+def test_unread_answers_are_logged_at_debug(client, caplog):
+    caplog.set_level(logging.DEBUG, "palm.client")
+    job = client.job([b""], "library.plain")
+    client.submit()
+    job.wait()
+    assert [record.levelname for record in caplog.records if "the job to" in record.getMessage()] == ["DEBUG"]
