@@ -43,6 +43,8 @@ class Target(Struct, frozen=True):
     """Whether the client can add returned tables to Parquet files. That of release 0.7.0 cannot."""
     accepts_provisional: bool = False
     """Whether the client knows that an empty column's type may be provisional. That of release 0.8.0 does not."""
+    earlier_floats: bytes | None = None
+    """The serialized argument for `fit_results`. Workers up to release 0.9.0 ignore it."""
 
 
 class SpellingCounts(Struct, frozen=True):

@@ -166,6 +166,11 @@ class Continues(Protocol):
         """The Azure container of the source, if its URL has one."""
         ...
 
+    @property
+    def integer_columns(self) -> Sequence[str]:
+        """The columns that the source declares as integers, which do not get an earlier job's floats."""
+        ...
+
     def is_in(self, description: str) -> bool:
         """Whether a source with this description makes the same request."""
         ...

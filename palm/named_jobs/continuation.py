@@ -46,15 +46,18 @@ class Inheritance:
     Attributes:
         roots: The root of each earlier job's source, by the job's token.
         files: The records of the finished files, by their keys.
+        floats: The records of the kind `EARLIER_FLOATS`, which a job's sinks write when they first open.
     """
 
     roots: dict[str, str]
     files: dict[bytes, bytes]
+    floats: Sequence[tuple[int, bytes, bytes]] = ()
 
     def save(self, tx: Transaction, job: int) -> None:
         roots = [(0, token.encode(), root.encode(errors="surrogatepass")) for token, root in self.roots.items()]
         JobRecords(job, RecordKind.EARLIER_JOBS).save(tx, roots)
         JobRecords(job, RecordKind.FINISHED_FILES).save(tx, [(0, key, value) for key, value in self.files.items()])
+        JobRecords(job, RecordKind.EARLIER_FLOATS).save(tx, self.floats)
         pin(tx, job)
 
 
@@ -104,7 +107,7 @@ def carry_over(tx: Transaction, job: JobInfo, continues: Continues, root: str) -
     _check_container(job, continues)
     _check_roots(continues.name, list(roots.values()), root)
     _, files = continues.export_files(tx, job.id, job.source)
-    return Inheritance(roots, files)
+    return Inheritance(roots, files, JobRecords(job.id, RecordKind.EARLIER_FLOATS).all(tx))
 
 
 def can_recreate(tx: Transaction, job: JobInfo, continues: Continues | None) -> bool:

@@ -171,6 +171,12 @@ class JobTypes:
         types._declared = {name: found for name, found in self.declared_columns().items() if name not in columns}
         return types
 
+    def hinted_integers(self) -> set[str]:
+        """Return the columns of the results to which the hints of the route's functions give integers."""
+        hinted = _merge(self._hinted, self._declared)
+        columns = hinted if isinstance(hinted, dict) else {"value": hinted}
+        return {name for name, column_type in columns.items() if "int64" in map(kind_of, scalars_in(column_type))}
+
     def dict_columns(self) -> list[str]:
         """Return the fields of the last function's return hint that can have any keys."""
         return [name for name, column_type in self.declared_columns().items() if column_type == "json"]

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, Callable, Iterator, Literal, Sequence
+from typing import Any, Callable, Collection, Iterator, Literal, Sequence
 
 from palm.core.ledger import Ledger
 from palm.core.pickling import accept_older_pickles
@@ -381,6 +381,13 @@ class NamedJobs:
 def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo | None:
     rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ? AND name = ?", [namespace, name])
     return _info_of(rows[0], now) if rows else None
+
+
+def find_by_tokens(tx: Transaction, tokens: Collection[str], now: float) -> list[JobInfo]:
+    """Return those of the jobs that still exist, oldest first."""
+    marks = ", ".join("?" * len(tokens))
+    rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE token IN ({marks}) ORDER BY id", sorted(tokens))
+    return [_info_of(row, now) for row in rows]
 
 
 def _info_of(row: Row, now: float) -> JobInfo:

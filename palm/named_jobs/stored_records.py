@@ -80,6 +80,9 @@ class RecordKind(IntEnum):
     DESCRIPTIONS = -116
     """`(0, "")`: `Descriptions`, if any of them has an Azure container."""
 
+    EARLIER_FLOATS = -117
+    """`(checksum of a folder, "")`: the columns with floats that the earlier jobs wrote there, as an Arrow schema."""
+
     FOLDER = -120
     """`(checksum of the sink, a key of its choice)`: bytes with which a file sink tracks its folder."""
 

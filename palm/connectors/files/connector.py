@@ -7,7 +7,7 @@ import logging
 import os
 from functools import cache, partial
 from itertools import takewhile
-from typing import Any, ClassVar, Mapping, Sequence
+from typing import Any, ClassVar, Mapping, Sequence, get_args
 
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
@@ -147,7 +147,8 @@ class Files(FileConnector):
         )  # fmt: skip
         if continues is not None:
             container = container_in(Files.describe(self))
-            self._palm_continues = EarlierJob(continues, partial(self._locate, is_output=False), container)
+            integers = tuple(name for name, hint in self._options.types.items() if int in (hint, *get_args(hint)))
+            self._palm_continues = EarlierJob(continues, partial(self._locate, is_output=False), container, integers)
         self._storage_options = dict(storage_options or {})
         self._types = JobTypes()
         self._sinks: Sequence[Sink] = ()

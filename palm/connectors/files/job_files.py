@@ -1,7 +1,8 @@
-"""Tells from a file's name which job has written it, and from the journal whether that job replaces files."""
+"""Tells from a file's name which job has written it, and from the journal where and how that job writes."""
 
 from __future__ import annotations
 
+import ast
 import re
 from typing import Iterable, NamedTuple
 
@@ -28,6 +29,9 @@ FILE_ID = rf"(?P<id>(?!{_DATED_NAME})(?P<token>[0-9a-f]{{8}})-(?:{_OUTPUT_ID}|{_
 ANY_FILE_ID = re.compile(rf"(?<![0-9a-f]){FILE_ID}(?![0-9a-z])")
 """Finds such an id in a name, without knowing the sink's path."""
 
+_URL = re.compile(r"""(?:direct )?Files\(('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
+"""Matches the start of `Files.describe`, which is the only place where release 0.8.0 stores a job's path."""
+
 
 class Writer(NamedTuple):
     """A job that has written files. `is_publishing` means that its new files may be beside those that they replace."""
@@ -49,6 +53,16 @@ def load_writers(tx: Transaction, tokens: Iterable[str]) -> dict[str, Writer]:
         for token, name, replaces, is_publishing in tx.execute(query, [OLD_FILES_KEY, PLAN_KEY, *batch]):
             writers[token] = Writer(name, bool(replaces), bool(is_publishing))
     return writers
+
+
+def url_in(description: str) -> str | None:
+    """Return the path of a job's source or sink, or None if it is not described as a `Files`."""
+    match = _URL.match(description)
+    return ast.literal_eval(match[1]) if match else None
+
+
+def folder_of(sink_url: str) -> str:
+    return sink_url.partition("{id}")[0].rpartition("/")[0]
 
 
 def describe_writer(writer: Writer | None) -> str:

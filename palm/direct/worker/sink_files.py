@@ -69,11 +69,8 @@ class SinkFiles:
         self._file_bytes = FILE_BYTES
         if self._has_table_files:
             self._file_bytes *= TABLE_FILE_FACTOR
-        self._schema: Any = None
-        if target.schema is not None:
-            from palm.connectors.files.formats.parquet_writer import load_schema  # imports pyarrow
-
-            self._schema = load_schema(target.schema)
+        self._schema = _load_schema(target.schema)
+        self._earlier_floats = _load_schema(target.earlier_floats)
         self._partitioner = None
         if target.partition_by:
             self._partitioner = Partitioner(target.partition_by, self.location, target.format)
@@ -196,6 +193,7 @@ class SinkFiles:
             self._schema,
             self._types,
             self._partitioner,
+            earlier_floats=self._earlier_floats,
             are_own=self._types.returns_tables(),
             allows_provisional=self.target.accepts_provisional,
         )
@@ -273,6 +271,14 @@ class SinkFiles:
             has_all_columns=bool(self._header),
         )
         write_file(file, self.target.format, content)
+
+
+def _load_schema(serialized: bytes | None) -> Any:
+    if serialized is None:
+        return None
+    from palm.connectors.files.formats.parquet_writer import load_schema  # imports pyarrow
+
+    return load_schema(serialized)
 
 
 def _batches_of(pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -57,14 +57,20 @@ def completed(known: ArrowType, found: ArrowType) -> ArrowType:
         return found
     if known == ZONE_UNKNOWN and pyarrow.types.is_timestamp(found):
         return found
-    if pyarrow.types.is_map(known) and pyarrow.types.is_map(found):
-        return _with_members(known, lambda member: completed(member.type, found.item_type))
-    if _is_list(known) and _is_list(found):
-        return _with_members(known, lambda member: completed(member.type, found.value_type))
-    if pyarrow.types.is_struct(known) and pyarrow.types.is_struct(found):
-        others = {field.name: field.type for field in found}
-        return _with_members(known, lambda member: completed(member.type, others.get(member.name, member.type)))
-    return known
+    return _combine_members(known, found, completed)
+
+
+def with_floats_of(found: ArrowType, earlier: ArrowType) -> ArrowType:
+    """Replace the integers of `found` that are floats in `earlier`. Only int64 counts, because no other is inferred."""
+    if pyarrow.types.is_int64(found) and pyarrow.types.is_floating(earlier):
+        return earlier
+    return _combine_members(found, earlier, with_floats_of)
+
+
+def has_part(arrow_type: ArrowType, matches: Callable[[ArrowType], bool]) -> bool:
+    """Whether the type itself, or one of its members at any depth, matches."""
+    members = (arrow_type.field(index).type for index in range(arrow_type.num_fields))
+    return matches(arrow_type) or any(has_part(member, matches) for member in members)
 
 
 def written_type(arrow_type: ArrowType) -> ArrowType:
@@ -102,6 +108,20 @@ def with_wide_decimals(arrow_type: ArrowType) -> ArrowType:
 
 def _is_list(arrow_type: ArrowType) -> bool:
     return isinstance(arrow_type, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType)
+
+
+def _combine_members(
+    own: ArrowType, other: ArrowType, combine: Callable[[ArrowType, ArrowType], ArrowType]
+) -> ArrowType:
+    """Return `own`, with each member's type combined with that of the same member of `other`."""
+    if pyarrow.types.is_map(own) and pyarrow.types.is_map(other):
+        return _with_members(own, lambda member: combine(member.type, other.item_type))
+    if _is_list(own) and _is_list(other):
+        return _with_members(own, lambda member: combine(member.type, other.value_type))
+    if pyarrow.types.is_struct(own) and pyarrow.types.is_struct(other):
+        others = {field.name: field.type for field in other}
+        return _with_members(own, lambda member: combine(member.type, others.get(member.name, member.type)))
+    return own
 
 
 def _with_members(arrow_type: ArrowType, type_for: Callable[[ArrowField], ArrowType]) -> ArrowType:

@@ -27,7 +27,7 @@ from palm.connectors.files.formats.table_schema import allowing_nulls_of, extend
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
-from palm.named_jobs.job_records import JobRecords
+from palm.named_jobs.job_records import JobRecords, RecordKey
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.stored_records import RecordKind
 from palm.payloads.column_types import ColumnType
@@ -106,7 +106,7 @@ class FolderSchema:
         self._job = job
         self._url = location.url
         self._records = JobRecords(job.id, RecordKind.PARQUET_SCHEMA)
-        self._key = (zlib.crc32(ascii(location.key).encode()), b"")
+        self._key = schema_key(location.key)
 
     def adopt(self, serialized: bytes, files: WrittenFiles | None) -> bool:
         """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""
@@ -184,6 +184,10 @@ class FolderSchema:
 
     def load(self) -> Schema | None:
         return load_schema(stored) if (stored := self.load_serialized()) else None
+
+
+def schema_key(url: str) -> RecordKey:
+    return zlib.crc32(ascii(url).encode()), b""
 
 
 def load_schema(serialized: bytes) -> Schema:

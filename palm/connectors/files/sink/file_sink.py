@@ -224,6 +224,10 @@ class FileSink:
     def stored_schema(self) -> bytes | None:
         return self._folder_schema().load_serialized() if self.format == "parquet" else None
 
+    def earlier_floats(self) -> bytes | None:
+        floats = self._folder.earlier_floats if self._folder else None
+        return floats.serialize().to_pybytes() if floats else None
+
     def adopt_schema(self, schema: bytes) -> bool:
         """See `FolderSchema.adopt`."""
         with self._translate_errors():

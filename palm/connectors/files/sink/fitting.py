@@ -8,10 +8,14 @@ from __future__ import annotations
 
 from typing import Any, Callable, NamedTuple
 
+import pyarrow
+
+from palm.connectors.files.formats.arrow_columns import has_part
 from palm.connectors.files.formats.parquet_writer import Batches, folder_tables
 from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.table_schema import Schema, fit_tables
+from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended, fit_tables, written_schema
 from palm.connectors.files.formats.writers import encode_lines, tables_of
+from palm.connectors.files.sink.earlier_floats import choose_floats, widened
 from palm.connectors.files.sink.partition_tables import encode_partitions, split_results
 from palm.connectors.files.sink.partitioning import Partitioner
 from palm.named_jobs.connector import Output
@@ -32,6 +36,7 @@ def fit_results(
     types: JobTypes,
     partitioner: Partitioner | None = None,
     *,
+    earlier_floats: Schema | None = None,
     read_written: Callable[[], Batches] = tuple,
     are_own: bool = False,
     allows_provisional: bool = True,
@@ -40,6 +45,7 @@ def fit_results(
 
     Args:
         stored: The sink's schema so far.
+        earlier_floats: The columns in which inferred integers become floats. See `earlier_floats.py`.
         read_written: Returns the rows of the job's files. Release 0.4.0 wrote them without storing a schema.
         are_own: Whether this process has encoded the tables.
         allows_provisional: Whether a column without values may get a provisional type.
@@ -52,7 +58,10 @@ def fit_results(
             partitions = [encode_partitions(names)]
             types = types.without_declared(partitioner.columns)
         written = read_written() if stored is None else ()
-        return Fitted(*folder_tables(stored, lines, output.types, types, written), partitions)
+        fitted = Fitted(*folder_tables(stored, lines, output.types, types, written), partitions)
+        if earlier_floats and (stored is None or fitted.schema != stored):
+            return _widen_rows(fitted, stored, earlier_floats)
+        return fitted
 
     if partitioner is None:
         tables = tables_of(output, are_own=are_own)
@@ -60,5 +69,21 @@ def fit_results(
         tables, partitions = split_results(partitioner, output)
     if not tables:
         return None
+    if earlier_floats and (chosen := choose_floats(earlier_floats, stored, tables)):
+        tables = [cast_exactly(table, widened(table.schema, chosen)) for table in tables]
     source_types = types.arrow_types if allows_provisional else None
     return Fitted(*fit_tables(stored, tables, source_types), partitions)
+
+
+def _widen_rows(fitted: Fitted, stored: Schema | None, earlier_floats: Schema) -> Fitted:
+    doubles = pyarrow.schema(field for field in earlier_floats if not has_part(field.type, _is_narrow_float))
+    schema = widened(fitted.schema, choose_floats(doubles, stored, fitted.tables))
+    if stored is not None:  # a struct may have members that are settled
+        schema = extended(stored, schema)
+    written = written_schema(schema)
+    return Fitted(schema, [cast_exactly(table, written) for table in fitted.tables], fitted.partitions)
+
+
+def _is_narrow_float(arrow_type: Any) -> bool:
+    """Whether only tables can have this type. A column of it would reject the numbers of all later JSON rows."""
+    return arrow_type in (pyarrow.float16(), pyarrow.float32())

@@ -11,7 +11,7 @@ from typing import Collection, Iterable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.formats.format_table import format_of
-from palm.connectors.files.job_files import ANY_FILE_ID, FILE_ID
+from palm.connectors.files.job_files import ANY_FILE_ID, FILE_ID, folder_of
 from palm.connectors.files.sink.partitioning import escape
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.connectors.files.storage.s3_requests import list_pages
@@ -34,7 +34,7 @@ class FolderLayout:
 
     def __init__(self, location: Location, partition_by: Sequence[str]) -> None:
         self._location = location
-        self.folder_url = location.url.partition("{id}")[0].rpartition("/")[0]
+        self.folder_url = folder_of(location.url)
         self._columns = [escape(column) for column in partition_by]
         directory, slash, self._base = location.pattern.rpartition("/")
         self._directory = directory + slash

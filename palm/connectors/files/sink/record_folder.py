@@ -6,7 +6,7 @@ import io
 import logging
 import os
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
@@ -36,7 +36,7 @@ from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
 
 if TYPE_CHECKING:
-    from palm.connectors.files.formats.parquet_writer import FolderSchema, WrittenFiles
+    from palm.connectors.files.formats.parquet_writer import FolderSchema, Schema, WrittenFiles
     from palm.connectors.files.sink.type_conflicts import TypeCheck
 
 _LOG = logging.getLogger("palm.client")
@@ -69,10 +69,15 @@ class RecordFolder:
         self._own_tokens = job.earlier_tokens | {job.token}
         self._backfills = BackfillCheck(location, self._layout, job) if self._is_incremental else None
         self._type_check: TypeCheck | None = None
+        self._inherited_floats: Schema | None = None
         self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
     def open(self) -> None:
+        if self._format == "parquet" and self._job.earlier_tokens:
+            from palm.connectors.files.sink.earlier_floats import inherit_floats  # imports pyarrow
+
+            self._inherited_floats = inherit_floats(self._job, self._location.url)
         if self._replacement is not None:
             self._replacement.open()
         elif surely_ends(self._job.source) and not self._columns:
@@ -129,7 +134,9 @@ class RecordFolder:
 
         schema, files = self.schema(), self.written_files(output.types)
         stored, types = schema.load(), self._job.types or JobTypes()
-        fitted = fit_results(output, stored, types, self._partitioner, read_written=files.read_all)
+        fitted = fit_results(
+            output, stored, types, self._partitioner, earlier_floats=self.earlier_floats, read_written=files.read_all
+        )
         if fitted is None:
             return {}
         schema.change(stored, fitted.schema, files)
@@ -200,6 +207,15 @@ class RecordFolder:
         from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
 
         return FolderSchema(self._job, self._location)
+
+    @cached_property
+    def earlier_floats(self) -> Schema | None:
+        """The argument for `fit_results`. It needs the functions' hints, which are not yet known in `open`."""
+        if not self._inherited_floats:
+            return None
+        from palm.connectors.files.sink.earlier_floats import without_declared_integers  # imports pyarrow
+
+        return without_declared_integers(self._inherited_floats, self._job)
 
     def written_files(self, types: ColumnType) -> WrittenFiles:
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import ast
 import glob
-import re
 from dataclasses import dataclass
 from typing import Callable
 
+from palm.connectors.files.job_files import url_in
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import infer_root, root_of
 from palm.connectors.files.storage.locations import Location, error_text
 from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.continuation import NEW_FOLDER
 from palm.ports.journal import Transaction
-
-_URL = re.compile(r"""(?:direct )?Files\(('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
-"""Matches the start of `Files.describe`, which is the only place where release 0.8.0 stores a job's path."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +25,7 @@ class EarlierJob:
     name: str
     locate: Callable[[], Location]
     container: str | None = None
+    integer_columns: tuple[str, ...] = ()
 
     def is_in(self, description: str) -> bool:
         return f", continues={self.name!r}" in description
@@ -43,13 +40,13 @@ class EarlierJob:
         return f"{root_of(location)}{location.pattern}/" if is_missing else root_of(location)
 
     def export_files(self, tx: Transaction, job: int, description: str) -> tuple[str, dict[bytes, bytes]]:
-        match = _URL.match(description)
-        if match is None:
+        url = url_in(description)
+        if url is None:
             raise BadRequest(
                 f"continues={self.name!r} cannot be used, because the source {description:.300} is a Merge, or has a "
                 f"describe() that hides its path: {NEW_FOLDER}"
             )
         finished = FinishedFiles(job)
         finished.load(tx)
-        root = infer_root(ast.literal_eval(match[1]), finished.listed_names())
+        root = infer_root(url, finished.listed_names())
         return root, finished.with_full_paths(root)

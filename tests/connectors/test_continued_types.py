@@ -1,0 +1,135 @@
+"""A job with `continues` keeps the floats of its folder, and otherwise chooses its own types."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pandas
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import HealthCheck, Phase, example, given, settings
+from hypothesis import strategies as st
+
+import palm
+from palm import Files
+from palm.testing import Simulation
+from tests.support.examples import scaled
+
+pytestmark = pytest.mark.parametrize("direct", [False, True], ids=["ordinary", "direct"])
+
+
+@dataclass
+class Whole:
+    price: int
+
+
+class Prices(palm.RegisteredServer):
+    def row(self, row: dict) -> dict:
+        return row
+
+    def frame(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame
+
+    def table(self, table: pa.Table) -> pa.Table:
+        return table
+
+    def whole(self, row: dict) -> Whole:
+        return Whole(row["price"])
+
+    def int32(self, table: pa.Table) -> pa.Table:
+        return pa.table({"price": table["price"].cast("int32")})
+
+    def float32(self, table: pa.Table) -> pa.Table:
+        return pa.table({"price": table["price"].cast("float32")})
+
+
+class Nights:
+    """Runs a chain of jobs, in which `job-1` continues `job-0`."""
+
+    def __init__(self, sim, folder, direct):
+        sim.serve(Prices, name="prices", allow_files=[folder])
+        self.client, self._folder, self._direct = sim.client(), folder, direct
+        self._night = 0
+
+    def load(self, job, price, function="row", **options):
+        """Load a file with one price, and return the column that has been written."""
+        self._night += 1
+        if "types" in options:
+            (self._folder / f"in-{self._night}.csv").write_text(f"price\n{price}\n")
+        else:
+            (self._folder / f"in-{self._night}.jsonl").write_text(json.dumps({"night": self._night, "price": price}))
+        before = set(self._folder.rglob("*.parquet"))
+        assert list(self.run(job, function, **options).failures()) == []
+        [file] = set(self._folder.rglob("*.parquet")) - before
+        return pq.ParquetFile(file).read()["price"]
+
+    def run(self, job, function="row", out="lake/{id}.parquet", types=None, partition_by=None):
+        continues = f"job-{job - 1}" if job else None
+        source = Files(self._folder / "in-*", incremental=True, continues=continues, types=types)
+        sink = Files(self._folder / out, partition_by=partition_by)
+        return self.client.run(f"job-{job}", source, f"prices.{function}", into=sink, direct=self._direct)
+
+
+@pytest.fixture
+def nights(sim, tmp_path, direct):
+    return Nights(sim, tmp_path, direct)
+
+
+@settings(max_examples=scaled(15), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@given(
+    jobs=st.lists(st.lists(st.sampled_from([20, 4.5, None]), max_size=3), min_size=1, max_size=3),
+    function=st.sampled_from(["row", "frame", "table"]),
+    shape=st.sampled_from(["%s", "[%s]", '{"net": %s, "count": 1}']),
+    partition_by=st.sampled_from([None, "night"]),
+)
+@example(jobs=[[20, 4.5]], function="frame", shape="%s", partition_by="night")
+@example(jobs=[[], [None, 20, 4.5]], function="row", shape="[%s]", partition_by=None)
+def test_chain_of_jobs_keeps_the_floats_of_the_first(direct, jobs, function, shape, partition_by):
+    with TemporaryDirectory() as name, Simulation(seed=1) as sim:
+        nights = Nights(sim, Path(name), direct)
+        first = nights.load(0, json.loads(shape % 19.99), function, partition_by=partition_by)
+        for job, prices in enumerate(jobs, 1):
+            nights.run(job, function, partition_by=partition_by)
+            nights.client.named_jobs.delete(f"job-{job - 1}")
+            for price in prices:
+                value = json.loads(shape % json.dumps(price))
+                column = nights.load(job, value, function, partition_by=partition_by)
+                assert column.to_pylist() == [value]
+                assert price is None or column.type == first.type
+
+
+@pytest.mark.parametrize(
+    ("earlier", "price", "options", "expected"),
+    [
+        (0.5, 20, {"out": "lake/new-{id}.parquet"}, "double"),
+        (0.5, 20, {"out": "other/{id}.parquet"}, "int64"),
+        (0.5, 20, {"function": "whole"}, "int64"),
+        (0.5, 20, {"function": "int32"}, "int32"),
+        (0.5, 20, {"function": "frame", "types": {"price": int}}, "int64"),
+        (0.5, 2**53 + 1, {}, "int64"),
+        (0.5, 2**53 + 1, {"function": "table"}, "int64"),
+        (0.5, "20", {}, "string"),
+        (1, 0.5, {}, "double"),
+    ],
+)
+def test_only_inferred_integers_that_fit_are_widened_in_the_same_folder(nights, earlier, price, options, expected):
+    nights.load(0, earlier)
+    assert nights.load(1, price, **options).equals(pa.chunked_array([[price]], expected))
+
+
+@pytest.mark.parametrize(("function", "expected"), [("table", "float32"), ("row", "int64")])
+def test_only_tables_get_narrow_floats(nights, function, expected):
+    nights.load(0, 0.5, "float32")
+    for price in 1, 2:
+        assert nights.load(1, price, function).equals(pa.chunked_array([[price]], expected))
+
+
+def test_job_that_is_corrected_before_its_first_row_keeps_the_floats(nights):
+    nights.load(0, 0.5)
+    nights.run(1, "table")
+    nights.client.named_jobs.delete("job-0")
+    assert nights.load(1, 20).type == pa.float64()
