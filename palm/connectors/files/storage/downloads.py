@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import Any
 
 from palm.connectors.files.storage.locations import FileInfo, Location
+from palm.connectors.files.storage.s3_requests import get_object
 
 _CHANGED = "it has changed while it was being read"
 
@@ -20,7 +21,7 @@ def download(location: Location, file: FileInfo, start: int, stop: int) -> bytes
 
     path = location.root + file.name
     if location.is_s3 and location.fs.async_impl:
-        content = sync(location.fs.loop, _get_object, location.fs, path, file, start, stop)
+        content = sync(location.fs.loop, _read_version, location.fs, path, file, start, stop)
     else:
         content = location.fs.cat_file(path, start=start, end=stop) if stop > start else b""
         if not is_current(location, file):
@@ -44,11 +45,9 @@ def is_current(location: Location, file: FileInfo) -> bool:
     return current is not None and _has_etag(file, current.etag)
 
 
-async def _get_object(fs: Any, path: str, file: FileInfo, start: int, stop: int) -> bytes:
-    bucket, key, _ = fs.split_path(path)
-    byte_range = {"Range": f"bytes={start}-{stop - 1}"} if file.size else {}  # an empty object has no valid range
-    # In fsspec, the underscore marks the coroutine of a public method.
-    response = await fs._call_s3("get_object", Bucket=bucket, Key=key, **byte_range, **fs.req_kw)
+async def _read_version(fs: Any, path: str, file: FileInfo, start: int, stop: int) -> bytes:
+    byte_range = range(start, stop) if file.size else None  # an empty object has no valid range
+    response = await get_object(fs, path, byte_range)
     with closing(response["Body"]) as body:
         if not _has_etag(file, response.get("ETag", "")):
             raise OSError(_CHANGED)

@@ -11,6 +11,14 @@ ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 """The storage classes whose objects are listed, but cannot be read until they have been restored."""
 
 
+async def get_object(fs: Any, path: str, byte_range: range | None) -> Any:
+    """Return the response, whose `Body` the caller must close. `cat_file` would hide its ETag."""
+    bucket, key, _ = fs.split_path(path)
+    parameters = {} if byte_range is None else {"Range": f"bytes={byte_range.start}-{byte_range.stop - 1}"}
+    # In fsspec, the underscore marks the coroutine of a public method.
+    return await fs._call_s3("get_object", Bucket=bucket, Key=key, **parameters, **fs.req_kw)
+
+
 def copy_object(fs: Any, old: str, new: str) -> None:
     """Copy an object of up to 5 GiB. `cp_file` would first ask for its size."""
     bucket, old_key, _ = fs.split_path(old)
