@@ -15,6 +15,9 @@ frame, so this limit also bounds the memory that an unauthenticated peer can mak
 PAYLOAD_CEILING_BYTES = MAX_FRAME_BYTES - 1024 * 1024
 """The highest payload limit that a client or server may set. The rest of the frame is reserved for the header."""
 
+MAX_JSON_RATIO = 6
+"""The largest factor by which data grows when it is converted to JSON, where a control character takes six bytes."""
+
 WINDOW_BYTES = 64 * 1024 * 1024
 """The default limit on the total size of one job's payloads and results in a client's memory."""
 

@@ -20,9 +20,6 @@ from palm.errors import BadFrame
 from palm.payloads.pairs import PairCodec
 from palm.wire.palm_pb2 import Fold
 
-MAX_JSON_RATIO = 6
-"""The largest factor by which a pair grows when it is converted to JSON, where a control character takes six bytes."""
-
 Ranks = list[int] | range
 """The rank of each key (see `Table.firsts`). A table has a range, unless it is one partition of another."""
 

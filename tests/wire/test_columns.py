@@ -5,11 +5,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from palm.core.limits import MAX_JSON_RATIO
 from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
 from palm.payloads.marks import BASE64, remove_marks
 from palm.payloads.pairs import PairCodec
-from palm.wire.columns import MAX_JSON_RATIO, Columns, decode_columns
+from palm.wire.columns import Columns, decode_columns
 from palm.wire.failure import decode_failure
 from palm.wire.fold import _parse_table, check_table, decode_table, encode_table, join_partitions, split_partitions
 from palm.wire.palm_pb2 import Fold

@@ -16,6 +16,7 @@ from types import NoneType
 from typing import Any, Callable, Iterator, NamedTuple, get_type_hints
 
 from palm.connectors.files.formats.block import ColumnRows
+from palm.core.limits import MAX_JSON_RATIO
 from palm.direct.worker.bypass import Bypass
 from palm.direct.worker.outcomes import FLAT, Outcome
 from palm.direct.worker.ranges import Rows
@@ -69,9 +70,6 @@ _CHECKS = {
 
 _FIELD_BYTES = 32
 """More than a number and the punctuation of its field take in JSON."""
-
-_MAX_JSON_RATIO = 6
-"""The most bytes that a character takes in JSON."""
 
 
 class FlatFunction:
@@ -246,7 +244,7 @@ def _compile_call(payload_class: type, result_class: Any, max_result_bytes: int,
         "__name__": __name__,  # so that users' tracebacks omit the generated frame
         "Result": result_class if free_bytes > 0 else None,
         "isfinite": math.isfinite,
-        "max_chars": free_bytes // (_MAX_JSON_RATIO * max(1, len(variables))),
+        "max_chars": free_bytes // (MAX_JSON_RATIO * max(1, len(variables))),
     }
     exec(source, scope)
     return scope["call"]  # type: ignore[no-any-return]  # generated

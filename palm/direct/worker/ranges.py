@@ -20,6 +20,7 @@ from palm.connectors.files.source.file_source import BATCH_BYTES
 from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.partitions import Partitions, add_columns
 from palm.connectors.files.storage.locations import Location, split_compression
+from palm.core.limits import MAX_JSON_RATIO
 from palm.core.text.printable import encodable
 from palm.direct import chunk_marks
 from palm.direct.messages import SplitRequest, decode_options
@@ -37,9 +38,6 @@ BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
 
 DEADLINE_ROWS = 64
 """The same if rows have a deadline, because it also counts the time that they wait behind the others of their block."""
-
-_MAX_JSON_RATIO = 6
-"""The most bytes that a character takes in JSON."""
 
 
 @dataclass(slots=True)
@@ -260,7 +258,7 @@ class RangeReader:
         return self._read_records(count, max_bytes)
 
     def _read_columns(self, reader: CsvRows) -> Block:
-        block = reader.read_columns(self._block_chars, self._request.max_payload_bytes // _MAX_JSON_RATIO)
+        block = reader.read_columns(self._block_chars, self._request.max_payload_bytes // MAX_JSON_RATIO)
         if isinstance(block.records, ColumnRows):
             self._block_chars = min(2 * self._block_chars, BLOCK_CHARS)
         else:  # one unusual row sends its whole block through JSON, so blocks stay small where there are many

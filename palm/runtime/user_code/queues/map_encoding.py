@@ -11,12 +11,13 @@ from contextlib import suppress
 from itertools import repeat
 from typing import Any
 
+from palm.core.limits import MAX_JSON_RATIO
 from palm.core.reduction.folding import PartialResult, UserCodeError
 from palm.core.reduction.tables import Table, scatter
 from palm.payloads.pair_field import BadPair
 from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.columns import MAX_JSON_RATIO, Columns, Ranks
+from palm.wire.columns import Columns, Ranks
 from palm.wire.fold import encode_table, join_partitions
 
 MIN_KEYS_TO_PARTITION = 20_000
