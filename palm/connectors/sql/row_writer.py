@@ -93,6 +93,7 @@ class RowWriter:
     def _explain(self, error: JournalError, plan: _Plan, row: Cells) -> None:
         """Add the row to its statement's error, and the column if PostgreSQL names a parameter."""
         with_suspect(error, self._indexes[id(row)])
+        # Only the text has this number. Parsing it is safe here, because it only improves the message.
         if number := re.search(r"portal parameter \$(\d+)", str(error)):
             columns = dict(enumerate(plan.statement.columns, 1))
             if column := columns.get(int(number[1])):  # the text may also come from a value
