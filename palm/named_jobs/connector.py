@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, 
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Journal, Transaction
+from palm.ports.journal import Journal, Statement, Transaction
 from palm.wire.source_record import Record
 
 if TYPE_CHECKING:
@@ -136,6 +136,13 @@ class Output:
         return len(self.payloads)
 
 
+class SentRows(NamedTuple):
+    """Internal: the statements of a table's last write, and the result that each belongs to."""
+
+    result_indexes: list[int]
+    statements: list[Statement]
+
+
 class SourceJournal(NamedTuple):
     """Internal: lets the source of an incremental job keep records that are too many for its position.
 
@@ -243,6 +250,10 @@ class Connector:
     def _palm_is_finite(self) -> bool:
         """Whether this source never waits for new records. A `Merge` waits longer for a stalled source beside it."""
         return False
+
+    def _palm_last_write(self) -> SentRows | None:
+        """Return this sink's last write to PostgreSQL, which `trace_deferred_violation` repeats."""
+        return None
 
     def describe(self) -> str:
         """Return a description of the data that this connector reads or writes. A job refuses to continue if the

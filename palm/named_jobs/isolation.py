@@ -12,12 +12,12 @@ from itertools import accumulate, chain
 from typing import Any, Callable, NamedTuple, Sequence, TypeVar
 
 from palm.errors import JournalError, PalmError, ResultRejected
-from palm.named_jobs.connector import Output
+from palm.named_jobs.connector import Connector, Output
 from palm.named_jobs.records import result_ids, results_of
 from palm.named_jobs.rejections import MessageResults, Rejection
 from palm.named_jobs.run_state import RouteTraits
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Statement, Transaction
+from palm.ports.journal import Transaction
 
 MAX_SHARE = 15 / 16
 """If suspects keep leaving more than this share of a part, that is halved as well. Otherwise a batch that is full of
@@ -27,16 +27,9 @@ rejections would take quadratic time.
 _Error = TypeVar("_Error", bound=PalmError)
 
 
-class SentRows(NamedTuple):
-    """The statements of a table's last write, and the result that each belongs to."""
-
-    result_indexes: list[int]
-    statements: list[Statement]
-
-
 def with_suspect(error: _Error, result_index: int) -> _Error:
     """Note on a sink's error which result of the output has probably caused it, and return the error."""
-    vars(error)["_suspect"] = result_index
+    error._palm_suspect = result_index
     return error
 
 
@@ -45,17 +38,18 @@ def suspect_of(error: BaseException) -> int | None:
     causes = [error]
     while (cause := causes[-1].__cause__) is not None and cause not in causes:
         causes.append(cause)
-    return next((vars(cause)["_suspect"] for cause in causes if "_suspect" in vars(cause)), None)
+    suspects = (cause._palm_suspect for cause in causes if isinstance(cause, PalmError))
+    return next((suspect for suspect in suspects if suspect is not None), None)
 
 
-def trace_deferred_violation(tx: Transaction, sinks: Sequence[object], error: JournalError) -> None:
+def trace_deferred_violation(tx: Transaction, sinks: Sequence[Connector], error: JournalError) -> None:
     """Note a suspect on the error of a constraint that PostgreSQL has checked only after all rows, as it does Django's
     foreign keys. Call this after the write has been rolled back.
 
     It repeats the tables' statements with immediate checks, and undoes them. A row that then fails with another error
     is not a suspect, because it may only refer to a later row.
     """
-    writes = [sent for sink in sinks if isinstance(sent := getattr(sink, "_sent_rows", None), SentRows)]
+    writes = [sent for sink in sinks if (sent := sink._palm_last_write()) is not None]
     result_indexes = [index for sent in writes for index in sent.result_indexes]
     if len(set(result_indexes)) < 2:
         return

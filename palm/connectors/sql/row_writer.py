@@ -11,7 +11,8 @@ from palm.connectors.row_order import Cells
 from palm.connectors.sql.database import quoted
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import JournalError, ResultRejected
-from palm.named_jobs.isolation import SentRows, with_suspect
+from palm.named_jobs.connector import SentRows
+from palm.named_jobs.isolation import with_suspect
 from palm.ports.journal import Statement, Transaction
 
 

@@ -19,8 +19,8 @@ from palm.connectors.sql.table_rows import TableRows
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
 from palm.journal.stalls import LabelledWriter, table_label
-from palm.named_jobs.connector import Connector, JobContext, Output
-from palm.named_jobs.isolation import SentRows, suspect_of, trace_deferred_violation
+from palm.named_jobs.connector import Connector, JobContext, Output, SentRows
+from palm.named_jobs.isolation import suspect_of, trace_deferred_violation
 from palm.named_jobs.job_journal import CommitsLost
 from palm.named_jobs.row_values import decode_result, typed_result
 from palm.payloads.declared import StringForm
@@ -64,7 +64,6 @@ class Table(Connector):
     __module__ = "palm"  # the name in pickles, which every release can import
 
     _sent_rows: SentRows | None = None
-    """The last write to PostgreSQL, which `trace_deferred_violation` repeats."""
 
     _writer: LabelledWriter | None = None
     """Opens the transactions in the database `url`, once the job is known."""
@@ -161,6 +160,9 @@ class Table(Connector):
         except JournalError as error:
             error_class = ResultRejected if error.reason == "data" else ConnectorError
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
+
+    def _palm_last_write(self) -> SentRows | None:
+        return self._sent_rows
 
     @contextmanager
     def _tracing_violations(self, writer: LabelledWriter) -> Iterator[None]:
