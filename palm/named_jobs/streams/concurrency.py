@@ -15,6 +15,9 @@ from palm.wire.streams import Description
 SLOW_STAGE_S = 0.5
 """A batch whose stages are all quicker than this grows anyway."""
 
+WARN_AFTER_S = 10.0
+"""For how long a function that declares no concurrency may limit a stream with a backlog before a warning says so."""
+
 
 class Concurrency:
     """The concurrency of a route's stages, summed over the instances that the client knows at the time.
@@ -27,12 +30,17 @@ class Concurrency:
         self._job = job
         self._stops = dict(zip(starts, [*starts[1:], len(job.route)], strict=True))
         self._descriptions = descriptions
+        self._undeclared: list[Stage] = []
+        """The functions that declare no concurrency in the last batch's slowest stage, if that was slow."""
+        self._limited_s = 0.0
+        self._has_warned = False
 
     def of_slowest_stage(self, changes: Changes) -> int | None:
         """Return the concurrency of the stage that took longest, or 0 if it was quick or has a rate limit.
 
         Returns None if one of its functions declares no limit. It may still have one, such as a connection pool.
         """
+        self._undeclared = []
         seconds = changes.seconds_by_stage
         index = max(seconds, key=seconds.__getitem__, default=None)
         if index is None or seconds[index] < SLOW_STAGE_S:
@@ -41,13 +49,29 @@ class Concurrency:
         if description is not None and _may_have_rate(description):  # its round of requests cannot be cut short
             return 0
         instances = self._known_instances()
-        counts = [_concurrency_of(stage, instances) for stage in self._job.route[index : self._stops[index]]]
+        stages = self._job.route[index : self._stops[index]]
+        counts = [_concurrency_of(stage, instances) for stage in stages]
         if not all(counts):
+            self._undeclared = [stage for stage in stages if _declares_no_limit(stage, instances)]
             return None
         if description is not None:
             return min(counts[0], partitions.MAX_PARTITIONS)
         # Any function of the series may be the slow one. Too high a guess is harmless only if events can be postponed.
         return min(counts) if changes.patience_s == inf else max(counts)
+
+    def warn_if_limiting(self, changes: Changes, batch_limit: int, *, has_backlog: bool) -> None:
+        """Call this after `of_slowest_stage`, with the size of the next batch."""
+        if not has_backlog:
+            self._limited_s = 0.0
+        elif self._undeclared and batch_limit < partitions.MAX_PARTITIONS:  # a stateful stage runs no more at once
+            self._limited_s += max(changes.seconds_by_stage.values())
+        if self._limited_s >= WARN_AFTER_S and not self._has_warned:
+            self._has_warned = True
+            self._job.advise(
+                f"events are waiting, but only {batch_limit} are sent at a time, because no concurrency is declared "
+                f"for {' and '.join(map(str, self._undeclared))}: unless its rate is the limit, add "
+                "@palm.function(concurrency=N) with the number of calls that its service or pool can take at once"
+            )
 
     def _known_instances(self) -> list[Instance]:
         core = self._job.client.core
@@ -58,6 +82,13 @@ class Concurrency:
 
 def _may_have_rate(description: Description) -> bool:
     return description.applies_singly if description.has_rate is None else description.has_rate
+
+
+def _declares_no_limit(stage: Stage, instances: list[Instance]) -> bool:
+    """Missing slots do not prove this. The server may be unavailable, or may hold messages, as for a join."""
+    own = [instance for instance in instances if instance.server == stage.server]
+    limits = [instance.slots_for(stage.function) or instance.capacity_for(stage.function) for instance in own]
+    return bool(own) and not any(limits)
 
 
 def _concurrency_of(stage: Stage, instances: list[Instance]) -> int:

@@ -285,6 +285,19 @@ class StreamSender:
             size.record_postponed(len(unfinished), max(changes.seconds_by_stage.values()), concurrency)
         else:
             size.record(len(sequences), self._timer.stop(), changes.size_bytes, concurrency, len(errors))
+        if not is_retry:
+            self._warn_if_limited(changes, size)
+
+    def _warn_if_limited(self, changes: Changes, size: BatchSize) -> None:
+        has_windows = any(stage.has_closed_windows for stage in self._windows)
+        has_steps = any(stage.is_behind for stage in self._timed.values())
+        self._concurrency.warn_if_limiting(
+            changes, size.limit, has_backlog=has_windows or has_steps or self._has_full_batch()
+        )
+
+    def _has_full_batch(self) -> bool:
+        """Whether more inputs are waiting than the next batch can take. A few arrive during any slow batch."""
+        return len(self._waiting) + self._job.input_queue.backlog > self._size.limit
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
@@ -314,6 +327,7 @@ class StreamSender:
             size.record_postponed(postponed_count, max(changes.seconds_by_stage.values()), concurrency)
         else:
             size.record(len(rows), self._timer.stop(), changes.size_bytes, concurrency, len(failed))
+        self._warn_if_limited(changes, size)
 
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
@@ -352,6 +366,7 @@ class StreamSender:
                 self._record((), results, failed, {}, changes)
                 concurrency = self._concurrency.of_slowest_stage(changes)
                 size.record(step_count, self._timer.stop(), changes.size_bytes, concurrency, len(failed))
+                self._warn_if_limited(changes, size)
 
     def _retry_steps(self) -> None:
         """Resume the failures that have no message, because they have come out of a timed stage."""

@@ -130,6 +130,39 @@ def test_timeouts_of_a_pool_do_not_make_batches_grow(kind) -> None:
         assert len(list(run.stream.failed_events())) < 16
 
 
+class UnevenService:
+    """Has no limit, but one call in twenty is slow."""
+
+    def __init__(self) -> None:
+        self._rng = Random(0)
+
+    async def call(self) -> None:
+        await asyncio.sleep(1.5 if self._rng.random() < 0.05 else 0.05)
+
+
+@pytest.mark.parametrize("kind", ["keyed", "timed", "stateless"])
+@pytest.mark.parametrize(
+    ("service", "options", "count", "pause_s", "warns"),
+    [
+        pytest.param(UnevenService, {}, 900, 0, True, id="uneven"),
+        pytest.param(PooledService, {}, 600, 0, True, id="pooled"),
+        pytest.param(PooledService, {"concurrency": 5}, 400, 0, False, id="declared"),
+        pytest.param(PooledService, {}, 200, 0, False, id="short backlog"),
+        pytest.param(lambda: PooledService(0.8), {}, 80, 0.3, False, id="keeps up"),
+    ],
+)
+def test_job_warns_once_if_an_undeclared_concurrency_limits_it(caplog, kind, service, options, count, pause_s, warns):
+    def events():
+        for number in range(count):
+            time.sleep(pause_s)
+            yield number
+
+    with simulate(server_of(kind, service(), **options), name="slow") as sim:
+        sim.serve(Quick, name="quick")
+        sim.client().run("job", events() if pause_s else range(count), ["quick.update", "slow.update"])
+    assert caplog.text.count("no concurrency is declared for slow.update:") == warns
+
+
 @pytest.mark.parametrize("failing_share", [0.1, 0.5, 0.75, 1])
 def test_batches_grow_despite_failures_that_their_size_does_not_cause(failing_share) -> None:
     size = BatchSize()
