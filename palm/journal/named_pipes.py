@@ -12,6 +12,7 @@ import os
 from contextlib import suppress
 
 from palm.errors import JournalError
+from palm.journal.connection_limits import Login
 from palm.journal.subscriptions import channel_id
 
 PIPE_BYTES = 1 << 20
@@ -50,6 +51,8 @@ class PipeListener:
 
     The pipe has the same permissions as the database file, so any user who can write to the database can notify.
     """
+
+    login: Login | None = None
 
     def __init__(self, database: str, *channels: str) -> None:
         # Releases up to 0.8.0 match only the beginning of the name, and so reach only the first channel.

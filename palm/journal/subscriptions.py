@@ -15,7 +15,7 @@ from random import SystemRandom
 from typing import Callable, Protocol
 
 from palm.errors import JournalError
-from palm.journal.connection_limits import FULL_POOL_HINT, reached_limit
+from palm.journal.connection_limits import FULL_POOL_HINT, Login, reached_limit
 
 RECONNECT_DELAY_S = 1.0
 CHECK_INTERVAL_S = 5.0
@@ -40,6 +40,9 @@ because a fork must not write to the child's channel.
 class Listener(Protocol):
     """Receives the notifications of its channels. Its methods raise only JournalError."""
 
+    login: Login | None
+    """None if the database has no connection limit."""
+
     def fileno(self) -> int: ...
 
     def receive(self) -> list[str]:
@@ -54,14 +57,24 @@ def channel_id(channel: str) -> str:
     return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"
 
 
+def listener_may_share_limit(url: str, refusal: str) -> bool:
+    """Return whether a listener of this process to a journal may count against the limit in any database's refusal."""
+    logins = [subscriptions.login for subscriptions in _listening_to(url)]
+    return any(login is not None and login.may_share_limit(refusal) for login in logins)
+
+
 def pause_listeners(url: str, refusal: str) -> bool:
     """Close the listeners to a journal in this process and its worker. Returns whether there may have been any."""
-    found = [subscriptions for subscriptions, key in _listening.copy().items() if key == (os.getpid(), url)]
+    found = _listening_to(url)
     for subscriptions in found:
         subscriptions.pause(refusal)
     if ask_parent := pause_in_parent.get(os.getpid()):
         ask_parent(url, refusal)
     return bool(found or ask_parent)
+
+
+def _listening_to(url: str) -> list[Subscriptions]:
+    return [subscriptions for subscriptions, key in _listening.copy().items() if key == (os.getpid(), url)]
 
 
 class Subscriptions:
@@ -72,6 +85,7 @@ class Subscriptions:
 
     def __init__(self, url: str, listen: Callable[[], Listener | None], on_failure: Callable[[], None]) -> None:
         """`listen` returns None if the database cannot deliver notifications."""
+        self.login: Login | None = None
         self._url = url
         self._listen = listen
         self._on_failure = on_failure
@@ -138,6 +152,7 @@ class Subscriptions:
     def _relay(self, listener: Listener, selector: selectors.BaseSelector) -> None:
         fd = listener.fileno()
         selector.register(fd, selectors.EVENT_READ)
+        self.login = listener.login
         _listening[self] = os.getpid(), self._url
         try:
             texts = ["", *listener.receive()]

@@ -5,15 +5,17 @@ from __future__ import annotations
 import uuid
 from contextlib import closing
 from queue import SimpleQueue
+from urllib.parse import urlsplit
 
 import pytest
 
-from palm import JournalError
+from palm import Client, HandlerFailed, JournalError
 from palm.journal import pool, subscriptions
-from palm.journal.urls import open_journal
+from palm.journal.connection_limits import Login
+from palm.journal.urls import database_at, open_journal
 from palm.ports.journal import journal_timeout
 from tests.conformance.test_journal_deployments import sql
-from tests.support.cluster import wait_until
+from tests.support.cluster import cluster, wait_until
 from tests.support.services import pgbouncer
 
 
@@ -87,3 +89,58 @@ def test_listener_does_not_keep_the_last_session_of_a_pooler(postgres_url: str, 
         with pytest.raises(JournalError, match="default_pool_size.*transaction mode"), journal_timeout(2):
             third.read([])
         wait_until(lambda: "default_pool_size" in caplog.text, 30, lambda: caplog.text)
+
+
+REPORTS = """
+import palm, psycopg
+
+class Reports(palm.RegisteredServer):
+    def connect(self, url: str) -> None:
+        psycopg.connect(url).close()
+"""
+
+
+def test_worker_gives_its_listener_only_to_a_task_that_could_use_it(postgres_url, replicated_postgres, tmp_path):
+    """The warehouse is another server, whose role has the same name."""
+    database = LimitedDatabase(postgres_url, "role")
+    role = database.url.removeprefix("postgresql://").partition("@")[0]
+    warehouse = f"127.0.0.1:{replicated_postgres[0]}/postgres"
+    sql(f"postgresql://palm@{warehouse}", f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 0")
+    (script := tmp_path / "reports.py").write_text(REPORTS)
+    with cluster() as real, Client(real.endpoint, journal=postgres_url) as client:
+        worker = real.serve("--journal", database.url, script=str(script))
+        wait_until(lambda: any(database.which_sessions_listen()), 30, lambda: worker.output)
+        database.set_limit(2)
+        for url in f"postgresql://{role}@{warehouse}", database.url:
+            with pytest.raises(HandlerFailed, match="too many connections"):
+                client.enqueue("reports.connect", url).result(30)
+        _, _, cause = worker.wait_for("so this process polls").partition("so this process polls")
+    assert f"port {urlsplit(postgres_url).port} " in cause.splitlines()[0]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "refusal", "may_share"),
+    [
+        (["db", "10.0.0.1"], 'server at "10.0.0.1", port 5432 failed', True),
+        (["db", "10.0.0.1"], 'server at "alias" (10.0.0.1), port 5432 failed', True),
+        (["db", "10.0.0.1"], 'server at "old", port 5432 failed, server at "db", port 5432 failed', True),
+        (["db", "10.0.0.1"], 'server at "warehouse" (10.0.0.2), port 5432 failed', False),
+        (["db", "10.0.0.1"], 'server at "10.0.0.1", port 5433 failed', False),
+        (["db", "10.0.0.1"], 'server on socket "/run/postgresql/.s.PGSQL.5432" failed', False),
+        (["127.0.0.1"], 'server on socket "/run/postgresql/.s.PGSQL.5432" failed', True),
+        (["/run/postgresql", ""], 'server at "::1", port 5432 failed', True),
+        (["/run/postgresql", ""], 'server at "10.0.0.2", port 5432 failed', False),
+        (["db"], "sorry, too many clients already", True),
+        (["db"], 'too many connections for role "app"', True),
+        (["db"], 'too many connections for role "shop"', False),
+        (["db"], 'too many connections for database "shop"', True),
+        (["db"], 'too many connections for database "warehouse"', False),
+    ],
+)
+def test_refusal_may_be_the_journals_unless_it_names_another(hosts: list[str], refusal: str, may_share: bool) -> None:
+    assert Login(hosts, [5432], "app", "shop").may_share_limit(refusal) == may_share
+
+
+def test_listener_behind_a_pooler_shares_the_limits_of_both(postgres_url: str) -> None:
+    with pgbouncer(postgres_url, "pool_mode = session") as url, closing(database_at(url).listen("news")) as listener:
+        assert listener.login.ports == {urlsplit(url).port, urlsplit(postgres_url).port}

@@ -43,7 +43,7 @@ from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 from palm.errors import JournalError, PalmError
 from palm.journal.connection_limits import advice_for, reached_limit
 from palm.journal.stalls import DeadDispatchers, LabelledWriter, dispatcher_label
-from palm.journal.subscriptions import pause_listeners
+from palm.journal.subscriptions import listener_may_share_limit, pause_listeners
 from palm.messaging.core import ClientCore
 from palm.ports.journal import Row, journal_timeout
 from palm.runtime.client.engine import ClientEngine
@@ -366,7 +366,10 @@ class Dispatcher:
     def _stop_listening_if_refused(self, error: PalmError) -> None:
         """Leave the listener's connection to the next tasks, if one has failed for lack of a connection."""
         journal = self._core.journal
-        if journal.dialect == "postgresql" and (limit := reached_limit(error)):
+        if journal.dialect != "postgresql" or not (limit := reached_limit(error)):
+            return
+        # Django's settings may reach the journal's server at another address, such as that of a pooler.
+        if self._django or listener_may_share_limit(journal.url, str(error)):
             pause_listeners(journal.url, f"{error}. {advice_for(limit)}")
 
     def _plan(self, lanes: Sequence[Lane]) -> dict[Lane, Plan]:
