@@ -23,6 +23,11 @@ CANCELLED = "cancelled"
 HANDLED = "handled"
 """`handled ID...`: a receipt, which says that no work is left of the notices with these ids. See `Inbox`."""
 
+BUSY, IDLE = "busy", "idle"
+"""`handled busy DISPATCHER`: this dispatcher is running tasks, or with `idle` no longer is. Release 0.9.0 takes it for
+a receipt with unknown ids, and so ignores it.
+"""
+
 RETURNED = "returned"
 """A dispatcher has given back tasks that it could not start, so the others must stop deferring their notices."""
 

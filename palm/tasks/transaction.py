@@ -181,7 +181,10 @@ class TaskTransaction:
 
     def notify(self, server: str, text: str = "") -> None:
         self.notices.append((server, text))
-        self._unsent.append((work_channel(self.namespace, server), text))
+        self.publish(work_channel(self.namespace, server), text)
+
+    def publish(self, channel: str, text: str) -> None:
+        self._unsent.append((channel, text))
 
     def remind(self, server: str, text: str) -> None:
         """Send a notice only to the dispatcher that runs this transaction."""

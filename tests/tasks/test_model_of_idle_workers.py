@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 import palm
-from palm.tasks.dispatch.inbox import Inbox
+from palm.tasks.dispatch.inbox import MIN_WAVE_NS, Inbox
 from palm.tasks.notices import work_channel
 from palm.tasks.roster import Member
 from palm.testing import Simulation
@@ -29,7 +29,7 @@ STARTED: dict[str, float] = {}
 class Fleet:
     """Idle workers with one slot each, which know each other."""
 
-    def __init__(self, sim: Simulation, workers: int, round_trip_s: float, is_django: bool) -> None:
+    def __init__(self, sim: Simulation, workers: int, round_trip_s: float, is_django: bool, server=None) -> None:
         class Work(palm.RegisteredServer):
             @palm.function(retries=1)
             def nap(self, task: tuple[str, float]) -> None:
@@ -48,7 +48,7 @@ class Fleet:
         if is_django:
             sim.serve(django_worker(1, 0.1), name="django", functions=["run"], instances=workers)
         else:
-            sim.serve(Work, name="work", instances=workers)
+            sim.serve(server or Work, name="work", instances=workers)
         sim.journal.round_trip_ns = round(round_trip_s * 1e9)
         self.client.enqueue("other.run")  # dispatchers start at a simulation's first task
         sim.run(5)
@@ -156,6 +156,74 @@ def test_task_starts_at_once_if_workers_are_few_or_all_idle(workers: int, busy: 
             task, enqueued_at = fleet.add(name), fleet.sim.now
             task.result()
             assert STARTED[name] - enqueued_at < 0.04
+
+
+@contextmanager
+def threaded_fleet(workers: int, seed: int) -> Iterator[tuple[Fleet, list[bool]]]:
+    """Yield workers with several slots, and whether each of their tasks has started beside another."""
+
+    class Threads(palm.RegisteredServer):
+        running = 0
+
+        @palm.function(concurrency=4)
+        def nap(self, task: tuple[str, float]) -> None:
+            STARTED[task[0]] = sim.now
+            has_joined.append(self.running > 0)
+            self.running += 1
+            time.sleep(task[1])
+            self.running -= 1
+
+    STARTED.clear()
+    has_joined: list[bool] = []
+    with Simulation(seed=seed) as sim:
+        yield Fleet(sim, workers, 0, is_django=False, server=Threads), has_joined
+
+
+@random_examples(8)
+def test_task_joins_no_other_while_a_worker_is_idle(seed: int) -> None:
+    rng = Random(seed)
+    workers = rng.choice([5, 6, 12])
+    with threaded_fleet(workers, seed) as (fleet, has_joined):
+        sim, ends_at = fleet.sim, []
+        for index in range(30):
+            sim.run(rng.uniform(0.06, 0.3))
+            # These workers all sweep at even seconds, and a sweep takes any task that it finds.
+            while sum(end + 0.1 > sim.now for end in ends_at) >= workers or not 0.2 < sim.now % 2 < 1.9:
+                sim.run(0.1)
+            seconds = rng.choice([0, 0.3, 2, 6])
+            fleet.add(str(index), seconds)
+            ends_at.append(sim.now + seconds)
+        sim.run(1)
+    assert has_joined == [False] * 30
+
+
+@pytest.mark.parametrize("busy", [0, 5, 9, 10])
+def test_partly_busy_workers_need_no_more_time_or_transactions(busy: int) -> None:
+    def add(index: int) -> None:
+        fleet.add(str(index))
+        enqueued_at[str(index)] = fleet.sim.now
+
+    enqueued_at: dict[str, float] = {}
+    with threaded_fleet(10, seed=1) as (fleet, _):
+        for _ in range(busy):
+            fleet.add("busy", 60)
+            fleet.sim.run(0.1)
+        assert fleet.transactions_for_each(add) <= 5
+    assert max(STARTED[name] - at for name, at in enqueued_at.items()) < 0.04
+
+
+@random_examples(30)
+def test_no_worker_acts_more_than_one_wave_later_because_some_are_busy(seed: int) -> None:
+    rng = Random(seed)
+    for dispatcher in CROWD:
+        unaware, inbox = Inbox(dispatcher), Inbox(dispatcher)
+        for each in unaware, inbox:
+            each.on_heartbeat(CROWD, 0)
+            each.add(f"ready {seed} lane", 0)
+        inbox.set_busy(is_busy := rng.random() < 0.5)
+        for other in rng.choices([*CROWD], k=8):
+            inbox.add(f"handled {rng.choice(['busy', 'busy', 'idle'])} {other}", 0)
+            assert inbox.due_at <= unaware.due_at + is_busy * MIN_WAVE_NS
 
 
 def test_free_worker_gets_the_task_that_a_busy_one_has_claimed_and_returned() -> None:

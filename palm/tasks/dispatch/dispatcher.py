@@ -127,6 +127,7 @@ class Dispatcher:
         """The texts that the journal's listener has received, each with the host's time."""
         self._own_notices: deque[str] = deque()
         self._inbox = Inbox(self._id)
+        self._can_overlap_tasks = any(not capacity.is_plain for capacity in instance.capacities.values())
         self._unsubscribe: Callable[[], object] | None = None
         self._has_claimed = False
         """Whether this dispatcher has made a claim since it last was idle."""
@@ -193,6 +194,7 @@ class Dispatcher:
 
     def _on_error(self, error: PalmError) -> None:
         self._roster.forget_silences()
+        self._inbox.repeat_status()
         # The failed transaction may have been committed, and may have consumed notices.
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer.request_full_sweep()
@@ -211,6 +213,7 @@ class Dispatcher:
     def _transaction(self) -> Iterator[TaskTransaction]:
         core = self._core
         with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(core.journal, core.namespace, self._writer) as tx:
+            self._announce_status(tx)
             yield tx
         # Take the transaction's own notices directly. Reminders are not sent through the database at all.
         self._own_notices.extend(text for server, text in tx.notices if server == self._server)
@@ -272,6 +275,7 @@ class Dispatcher:
         return all(lane in self._missing for lane in self._lanes.pending)
 
     def _read_notices(self) -> None:
+        self._inbox.set_busy(self._would_overlap)
         is_idle = self._is_idle
         if is_idle:
             self._has_claimed = False
@@ -306,6 +310,21 @@ class Dispatcher:
         if self._inbox.can_defer(notices.FIRE) and timer.due_at <= time.time():
             self._inbox.add(fire_notice(timer.due_at, timer.declared), self._host.now())
             timer.due_at = inf  # until the notice is taken, or its receipt brings the next time
+
+    def _announce_status(self, tx: TaskTransaction) -> None:
+        """Tell the other dispatchers if this one has become busy or idle. That is never worth its own transaction."""
+        self._inbox.set_busy(self._would_overlap)
+        if text := self._inbox.take_status():
+            tx.publish(notices.receipt_channel(tx.namespace, self._server), text)
+
+    @property
+    def _would_overlap(self) -> bool:
+        """Whether a new task could join others, which are running here or are about to follow the finished ones."""
+        if not self._can_overlap_tasks:
+            return False
+        if len(self._held.ids) > len(self._held.outcomes):
+            return True
+        return bool(self._held.outcomes) and not self._is_idle
 
     def _send_receipt(self) -> None:
         """Answer the notices that this dispatcher has acted on, once it has nothing more urgent to do."""

@@ -5,6 +5,9 @@ it, and follow in waves that double in size, in case the earlier ones are busy o
 dispatcher that has acted checks the journal, and sends a *receipt* if none of the work is left. The others then drop
 the notice. Without a receipt every dispatcher acts, so a wrong rank or a lost receipt never costs more than the wait.
 
+A task that computes slows down the others in its process, so dispatchers announce when they become busy or idle. An
+idle one skips the busy ones that rank before it, and a busy one waits one more wave while any other is idle.
+
 This module does no I/O. All times are the host's (ns).
 """
 
@@ -40,6 +43,7 @@ MAX_COUNTED_TEXTS = 1_000
 
 class _Deferred(NamedTuple):
     text: str
+    arrived_at: int
     act_at: int
     all_act_at: int
 
@@ -51,9 +55,10 @@ class Inbox:
         self.is_crowded = False
         """Whether the server has so many dispatchers that they defer notices."""
         self._dispatcher = dispatcher
-        self._index = 0
-        self._peers = 1
-        """The number of dispatchers that run the same functions, including this one, which has `_index` among them."""
+        self._peers = [dispatcher]
+        """The dispatchers that run the same functions, including this one, in the same order for all of them."""
+        self._busy: set[str] = set()
+        self._announced_status = notices.IDLE
         self._is_listening = False
         self._wave_ns = MIN_WAVE_NS
         self._counts = OrderedDict[str, int]()
@@ -70,10 +75,34 @@ class Inbox:
         own = dispatchers[self._dispatcher]
         of_server = {id: member for id, member in dispatchers.items() if member.server == own.server}
         functions = set(own.claimable or ())
-        peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
-        self._index, self._peers = peers.index(self._dispatcher), len(peers)
+        self._peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
+        self._busy &= dispatchers.keys()
         self.is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
         self._wave_ns = max(MIN_WAVE_NS, RECEIPT_ROUND_TRIPS * round_trip_ns)
+
+    def set_busy(self, is_busy: bool) -> None:
+        self._mark(self._dispatcher, is_busy)
+
+    def take_status(self) -> str:
+        """Return the notice that this dispatcher has become busy or idle, or "" if the others need none."""
+        status = notices.BUSY if self._dispatcher in self._busy else notices.IDLE
+        if status == self._announced_status or not self.can_defer(notices.READY):
+            return ""
+        self._announced_status = status
+        return f"{notices.HANDLED} {status} {self._dispatcher}"
+
+    def repeat_status(self) -> None:
+        """Call this if the last notice from `take_status` may not have been sent."""
+        self._announced_status = ""
+
+    def _mark(self, dispatcher: str, is_busy: bool) -> None:
+        if is_busy == (dispatcher in self._busy):
+            return
+        if is_busy:
+            self._busy.add(dispatcher)
+        else:
+            self._busy.remove(dispatcher)
+        self._deferred = {id: self._defer(notice.text, notice.arrived_at) for id, notice in self._deferred.items()}
 
     def can_defer(self, text: str) -> bool:
         """Whether a receipt for this notice is worth waiting for, and could arrive in time."""
@@ -82,7 +111,13 @@ class Inbox:
     def add(self, text: str, arrived_at: int) -> None:
         self._is_listening = True
         kind, _, arguments = text.partition(" ")
-        if kind == notices.HANDLED:
+        status, _, dispatcher = arguments.partition(" ")
+        if not text:  # notices may have been lost
+            self._busy &= {self._dispatcher}
+        if kind == notices.HANDLED and status in (notices.BUSY, notices.IDLE):
+            if dispatcher != self._dispatcher:
+                self._mark(dispatcher, status == notices.BUSY)
+        elif kind == notices.HANDLED:
             for id in arguments.split():
                 self._deferred.pop(id, None)
                 self._unanswered.pop(id, None)
@@ -90,17 +125,25 @@ class Inbox:
             self._urgent += [notice.text for notice in self._deferred.values()]
             self._deferred.clear()
         elif self.can_defer(text):
-            all_act_at = arrived_at + _max_delay_ns(text)
-            act_at = min(arrived_at + self._wave_of(text) * self._wave_ns, all_act_at)
-            self._deferred[self._next_id(text)] = _Deferred(text, act_at, all_act_at)
+            self._deferred[self._next_id(text)] = self._defer(text, arrived_at)
         else:
             self._urgent.append(text)
 
+    def _defer(self, text: str, arrived_at: int) -> _Deferred:
+        all_act_at = arrived_at + _max_delay_ns(text)
+        act_at = min(arrived_at + self._wave_of(text) * self._wave_ns, all_act_at)
+        return _Deferred(text, arrived_at, act_at, all_act_at)
+
     def _wave_of(self, text: str) -> int:
-        if self._peers <= MAX_EAGER_DISPATCHERS:
+        if len(self._peers) <= MAX_EAGER_DISPATCHERS:
             return 0
-        rank = (self._index - crc32(text.encode())) % self._peers
-        return rank.bit_length()
+        first = crc32(text.encode()) % len(self._peers)
+        ranked = self._peers[first:] + self._peers[:first]
+        idle = [peer for peer in ranked if peer not in self._busy]
+        if self._dispatcher in idle:
+            return idle.index(self._dispatcher).bit_length()
+        wave = ranked.index(self._dispatcher).bit_length()
+        return wave + 1 if idle else wave
 
     def _next_id(self, text: str) -> str:
         """A task that is ready again repeats its notice, and a late receipt for the first must not drop the second."""
