@@ -27,7 +27,7 @@ from palm.ports.journal import Transaction
 def inherit_floats(job: JobContext, url: str) -> Schema:
     """Return the columns with floats for the sink at `url`. The job stores them, so that they outlast the others."""
     records, key = JobRecords(job.id, RecordKind.EARLIER_FLOATS), schema_key(folder_of(url))
-    fields = {}
+    fields: dict[str, Any] = {}
     with job.journal.transaction(read_only=True) as tx:
         if stored := records.get(tx, key):
             return load_schema(stored)
