@@ -6,9 +6,10 @@ import inspect
 import sys
 import warnings
 from collections import Counter
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, contextmanager
 from functools import cache, partial
-from typing import Any, Awaitable, Callable, ClassVar
+from pathlib import Path
+from typing import Any, Awaitable, Callable, ClassVar, Iterator
 
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
@@ -21,6 +22,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
 from palm.testing import rules
+from palm.testing.empty_directory import empty_directory_hint
 from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.runner import restored_environment
 from palm.testing.explorer.session import WeakTestWarning
@@ -76,6 +78,8 @@ class PalmMachine(RuleBasedStateMachine):
         service_s: The simulated seconds that each message takes. Defaults to 0.05.
         step_s: The simulated seconds that pass after each rule. Defaults to 0.5.
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
+        palm_headers: The headers of the jobs, as a dict. To log in, define a method that returns the dict instead. It
+            runs once in each example, after the servers have started, and its result replaces it.
         durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store
             loses its data when all its instances have crashed. Any value other than `True` is ignored.
         client: The `Client` that sends the jobs. It exists after `palm_setup`, so your rules and `judge` can use
@@ -98,6 +102,7 @@ class PalmMachine(RuleBasedStateMachine):
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
+    palm_headers: Any = None  # a subclass may define a dict or a method
     # `durable` is not declared, because a subclass or a mixin may use that name for a rule or for its own state.
     __outcomes: ClassVar[Counter[str]] = Counter()
     """How often each exception was raised in all the examples so far. The empty string counts the results."""
@@ -196,6 +201,9 @@ class PalmMachine(RuleBasedStateMachine):
         self.cuts: list[Rule] = []
         self._thawed_at = 0.0
         """The time at which the last freeze ends."""
+        self.__is_set_up = False
+        self.__login_calls = 0
+        """How many functions ran for `palm_headers`. Their results do not show that the jobs get any."""
         self.__isolation = ExitStack()
         """Undoes what `palm_setup` and the servers have changed outside the simulation."""
 
@@ -219,27 +227,46 @@ class PalmMachine(RuleBasedStateMachine):
         self.client = self.sim.client()
         self.client.connect()
         self.names = [f"{name}[{index}]" for index in range(self.instances)]
+        if callable(self.palm_headers):
+            self.palm_headers = self.palm_headers()
+            if inspect.iscoroutine(self.palm_headers):
+                self.palm_headers = sim.complete(self.palm_headers)
+            self.__login_calls = len(sim.timeline.executions)
 
     def __start_with_setup(self, sim: Simulation, seed: int, start_server: Callable[[], object]) -> None:
-        modules = _module_state_of(type(self))
+        modules, project = _module_state_of(type(self)), Path.cwd()
         sim.on_server_module = modules.watch
         with ExitStack() as isolation, ExitStack() as on_error:
             isolation.enter_context(restored_environment(seed))
             isolation.enter_context(chdir(sim.folder))
+            isolation.enter_context(self.__explaining_failed_start(sim, project))
             isolation.enter_context(modules.restored())
             isolation.enter_context(files_restored())
             on_error.enter_context(sim)
             if inspect.iscoroutine(pending := self.palm_setup(sim)):
                 sim.complete(pending)
             start_server()
+            self.__is_set_up = True
             # From here on, `teardown` closes both.
             on_error.pop_all()
             self.__isolation = isolation.pop_all()
 
+    @contextmanager
+    def __explaining_failed_start(self, sim: Simulation, project: Path) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # re-raised
+            # A failure of `on_start` shows only later, when a job finds no instance.
+            causes = [instance.refused for instance in sim.cluster.failed_starts()] if self.__is_set_up else [error]
+            cause = next(iter(causes), None)
+            if cause is not None and (hint := empty_directory_hint(cause, project)):
+                error.add_note(hint)
+            raise
+
     @rule(messages=st.runner().flatmap(lambda machine: st.lists(machine.payload, min_size=1, max_size=10)))
     def send(self, messages: list[Any]) -> None:
         """Internal: the Hypothesis rule that starts a job."""
-        self.sent.append(rules.send(self.client, self.route, messages))
+        self.sent.append(rules.send(self.client, self.route, messages, self.palm_headers))
         self._step()
 
     @rule(index=_INDEX)
@@ -314,7 +341,7 @@ class PalmMachine(RuleBasedStateMachine):
 
     def __count_outcomes(self, sim: Simulation) -> None:
         server_name = self.route.partition(".")[0]
-        for execution in sim.timeline.executions:
+        for execution in sim.timeline.executions[self.__login_calls :]:
             if not execution.function.startswith(f"{server_name}."):
                 continue
             if execution.outcome == "returned":

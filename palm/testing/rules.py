@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Iterator, Sequence, TypeGuard
+from typing import Any, Iterator, Mapping, Sequence, TypeGuard
 
 from palm.client.client import Client
 from palm.errors import ApplicationError, HandlerFailed
@@ -23,9 +23,9 @@ class Sent:
     """The application errors that `results` has skipped so far, by the index of their payload."""
 
 
-def send(client: Client, route: str, payloads: Sequence[Any]) -> Sent:
+def send(client: Client, route: str, payloads: Sequence[Any], headers: Mapping[str, str] | None = None) -> Sent:
     """Start a job without waiting for it. Failed messages raise no exception, and only appear in the job's counts."""
-    job = client.job(payloads, [route], errors="yield")
+    job = client.job(payloads, [route], errors="yield", headers=headers)
     answers: dict[int, ApplicationError] = {}
 
     def is_result(outcome: object) -> TypeGuard[bytes]:

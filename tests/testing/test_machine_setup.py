@@ -194,3 +194,21 @@ def test_store_outlives_all_instances_only_if_durable_is_true(attributes, level)
     machine.crash(1)
     machine.teardown()
     assert machine.level == level
+
+
+@pytest.mark.parametrize(
+    ("stage", "file"), [("palm_setup", ".env"), ("palm_setup", "a.csv"), ("__init__", "a.csv"), ("on_start", ".env")]
+)
+def test_failed_start_says_that_the_working_directory_is_empty(stage, file, tmp_path, monkeypatch):
+    def read_settings(self, sim=None):
+        return os.environ["NOT_SET"] if file == ".env" else Path(file).read_text()
+
+    class Machine(PalmMachine):
+        server = type("Prices", (Prices,), {} if stage == "palm_setup" else {stage: lambda self: read_settings(self)})
+        route = "prices.quote"
+        palm_setup = read_settings if stage == "palm_setup" else lambda self, sim: None
+
+    monkeypatch.chdir(tmp_path)
+    Path(file).touch()
+    with pytest.raises(Exception, match=f"The working directory is an empty.*{file}"):
+        run_example(Machine(), "rope")

@@ -39,6 +39,7 @@ from palm.testing.checker.reach.tracing import Executed, tracing
 from palm.testing.checker.service_ids import endpoint_of
 from palm.testing.checker.state import RESULT, Fact, file_name, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
+from palm.testing.empty_directory import empty_directory_hint
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
 from palm.testing.explorer.injector import Hang, Limits
 from palm.testing.explorer.module_state import ModuleState
@@ -299,6 +300,8 @@ class Trials:
             raise errors.HarnessError(f"stopped, because the server reached outside the simulation: {unseen[0]}")
         if run.error is not None and not isinstance(run.error, Hang):
             trial.problem = trial.problem or describe_error(run.error)
+            if not self.runs and (hint := empty_directory_hint(run.error, self._guard.project)):  # it did not start
+                trial.problem += f"\n{hint}"
         if trial.exit and script.is_serial and not plan.points:
             trial.problem = trial.problem or f"the process exits at {trial.exit}"
         # One line of the user's can lead to many operations in a helper, a library or a loop.
@@ -398,7 +401,7 @@ class _Caller:
         sim.serve(subject.server, name=subject.name, instances=instances, functions=functions, service_s=service_s)
         sim.let_servers_start()
         for instance in sim.cluster.failed_starts():
-            raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}")
+            raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}") from instance.refused
         self._client = sim.async_client(timeout=LONGEST_WAIT_S)
 
     def _on_exit(self, step: Step) -> None:
