@@ -35,6 +35,10 @@ class Inventory(palm.RegisteredServer):
         self.settings = Settings()
         self.engine = make_engine(self.settings.database_url)
         self.sessions = async_sessionmaker(self.engine, expire_on_commit=False)
+        # A single statement needs no transaction, which would cost two more round trips.
+        self.autocommit = async_sessionmaker(self.engine.execution_options(isolation_level="AUTOCOMMIT"))
+        async with self.engine.connect():  # an instance that cannot reach the database should not start
+            pass
 
     async def on_stop(self) -> None:
         await self.engine.dispose()
@@ -44,7 +48,7 @@ class Inventory(palm.RegisteredServer):
         if call.function in PUBLIC_FUNCTIONS:
             return
         token = call.headers.get("authorization", "").removeprefix("Bearer ")
-        async with self.sessions() as session:
+        async with self.autocommit() as session:
             name = await session.scalar(select(User.name).where(User.token == token))
         if name is None:
             raise NotLoggedIn("log in first")
@@ -55,7 +59,7 @@ class Inventory(palm.RegisteredServer):
         """Create a user, and return their API token."""
         password_hash = await asyncio.to_thread(hash_password, password, self.settings.password_iterations)
         add_user = insert(User).values(name=name, password_hash=password_hash, token=secrets.token_hex(16))
-        async with self.sessions.begin() as session:
+        async with self.autocommit() as session:
             await session.execute(add_user.on_conflict_do_nothing())
         try:
             return await self.log_in(name, password)
@@ -65,7 +69,7 @@ class Inventory(palm.RegisteredServer):
     @palm.rpc
     async def log_in(self, name: str, password: str) -> Login:
         """Return a user's API token."""
-        async with self.sessions() as session:
+        async with self.autocommit() as session:
             user = await session.get(User, name)
         if user is None or not await asyncio.to_thread(is_password, password, user.password_hash):
             raise NotLoggedIn("wrong name or password")
@@ -74,7 +78,7 @@ class Inventory(palm.RegisteredServer):
     @palm.rpc
     async def stock(self, item: str) -> int:
         """Return how many of an item are left."""
-        async with self.sessions() as session:
+        async with self.autocommit() as session:
             stock = await session.get(Stock, item)
         if stock is None:
             raise NotFound("no such item", details={"item": item})
@@ -112,5 +116,5 @@ class Inventory(palm.RegisteredServer):
     async def orders(self) -> list[Receipt]:
         """List your orders that are not cancelled."""
         own = select(Order).filter_by(buyer=USER.get(), is_cancelled=False).order_by(Order.item, Order.count)
-        async with self.sessions() as session:
+        async with self.autocommit() as session:
             return [Receipt.model_validate(order) for order in await session.scalars(own)]
