@@ -12,7 +12,7 @@ from tests.support.pages import DOCS, code_blocks, start
 from tests.support.tools import require
 
 EXAMPLE = DOCS.parent / "examples/web"
-BLOCKS = code_blocks((DOCS / "web-service.md").read_text(encoding="utf-8").replace("\\\n", ""))
+BLOCKS = code_blocks((DOCS / "web-service.md").read_text(encoding="utf-8"))
 
 
 def command_with(words):
