@@ -39,6 +39,7 @@ from palm.cli.check.loading import load_subject
 from palm.cli.loading import program_of
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.guard import Guard
+from palm.testing.checker.preambles import preamble_steps
 from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.trials import Script, Trials
 from palm.testing.explorer.plan import Plan, Point
@@ -51,8 +52,9 @@ repeats.add(baseline := trials.run(workload, Plan(0), Script()))
 for step in baseline.effects:
     plan = Plan(0, (Point("delay", "before", step.kind, step.number, 250),))
     trial = trials.run(workload, plan, Script())
-    results.append([repeats.has(plan), str(sorted(trial.facts))])
-    if not repeats.has(plan):
+    is_skipped = repeats.has(plan) or step in preamble_steps(baseline.executions)
+    results.append([is_skipped, str(sorted(trial.facts))])
+    if not is_skipped:
         repeats.add(trial)
 print(json.dumps([[False, str(sorted(baseline.facts))], *results]), file=sys.__stdout__, flush=True)
 """
@@ -76,6 +78,75 @@ def test_skipped_delay_has_the_outcome_of_one_that_was_made(tmp_path, database, 
     if database == "postgres":
         require("postgres")
     (tmp_path / "server.py").write_text(SERVER.format(CONNECT[database], "; ".join(statements)))
+    assert_skipped_delays_add_no_outcome(tmp_path, least_skipped)
+
+
+POOLED_SERVER = """
+import os
+import asyncpg, psycopg
+import palm
+
+def prepare(sim):
+    os.environ["URL"] = sim.postgres()
+    psycopg.connect(autocommit=True).execute("CREATE TABLE c AS SELECT 0 AS n")
+
+class Counter(palm.RegisteredServer):
+    async def on_start(self):
+        self.pool = await asyncpg.create_pool(os.environ["URL"], min_size=1)
+
+    @palm.rpc
+    async def add(self, amount: int) -> int:
+        n = 0
+        async with self.pool.acquire() as db:
+            for sql in {!r}:
+                if (value := await db.fetchval(sql.format(n + amount))) is not None:
+                    n = 10 * n + value
+        return n
+"""
+
+
+@pytest.mark.parametrize(
+    ("statements", "least_skipped"),
+    [
+        (["BEGIN;", f"{READ} FOR UPDATE", WRITE, READ, "COMMIT;"], 6),
+        long(["BEGIN;", READ, READ, WRITE, "COMMIT;", READ], 4),
+        long([READ, "SELECT pg_try_advisory_lock(1)::int", WRITE], 0),
+    ],
+)
+def test_skipped_delay_adds_no_outcome_with_asyncpg(tmp_path, statements, least_skipped):
+    require("postgres")
+    (tmp_path / "server.py").write_text(POOLED_SERVER.format(statements))
+    assert_skipped_delays_add_no_outcome(tmp_path, least_skipped)
+
+
+ENQUEUING_SERVER = """
+import os
+import psycopg, sqlalchemy
+import palm
+
+def prepare(sim):
+    os.environ["PALM_JOURNAL"] = sim.postgres()
+    psycopg.connect(autocommit=True).execute("CREATE TABLE c AS SELECT 0 AS n")
+
+class Counter(palm.RegisteredServer):
+    @palm.rpc
+    def add(self, amount: int) -> int:
+        with sqlalchemy.create_engine("postgresql+psycopg://").begin() as db:
+            n = db.exec_driver_sql("SELECT n FROM c").scalar()
+            self.enqueue("counter.add", {"amount": n}, delay=9999, connection=db.connection.driver_connection)
+            db.exec_driver_sql(f"UPDATE c SET n = {n + amount}")
+        return n
+"""
+
+
+@pytest.mark.long
+def test_delay_while_a_connection_is_prepared_adds_no_outcome(tmp_path):
+    require("postgres")
+    (tmp_path / "server.py").write_text(ENQUEUING_SERVER)
+    assert_skipped_delays_add_no_outcome(tmp_path, 20)
+
+
+def assert_skipped_delays_add_no_outcome(tmp_path, least_skipped):
     variables = environment() | {"PYTHONHASHSEED": "0"}
     done = forked.run(
         [sys.executable, "-P", "-c", OUTCOMES], cwd=tmp_path, env=variables, capture_output=True, text=True

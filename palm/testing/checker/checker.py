@@ -23,6 +23,7 @@ from palm.testing.checker.estimate import Estimate
 from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict, has_fault
 from palm.testing.checker.overlaps import describe_overlaps
+from palm.testing.checker.preambles import preamble_steps
 from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.saved.choice import SavedCall
 from palm.testing.checker.state import RESULT
@@ -32,7 +33,7 @@ from palm.testing.checker.workloads.probing import Prober
 from palm.testing.checker.workloads.ranking import Ranked, ranked_workloads
 from palm.testing.explorer.descriptions import describe_faults
 from palm.testing.explorer.exploration import GC_THRESHOLDS
-from palm.testing.explorer.plan import FAULTS, Plan
+from palm.testing.explorer.plan import FAULTS, Plan, Point
 from palm.testing.explorer.runner import Run
 from palm.testing.explorer.search import Candidate, Coverage, Search, is_midway
 
@@ -311,10 +312,12 @@ class Checker:
         waiting: list[tuple[bool, Candidate]] = []
         while True:
             repeats.add(trial)
+            preambles = [] if skips_nothing else preamble_steps(trial.executions)
             for found in iter(partial(search.pop, 0, 0), None):
                 # The state is read when everything has ended, so no fault may overlap with that.
                 if found.plan.points and not any(point.overlaps for point in found.plan.points):
-                    waiting.append((not _is_required(item, found, run), found))
+                    is_in_preamble = any(_is_at(found.plan.points[-1], step) for step in preambles)
+                    waiting.append((is_in_preamble or not _is_required(item, found, run), found))
             waiting = sorted(entry for entry in waiting if skips_nothing or not repeats.has(entry[1].plan))
             if not waiting:
                 break
@@ -363,10 +366,14 @@ class Checker:
 def _is_required(item: Ranked, candidate: Candidate, baseline: Run) -> bool:
     """Whether a run is the first with its kind of fault at an operation of the user's code."""
     point = candidate.plan.points[0]
-    steps = (step for step in baseline.timeline.steps if (step.kind, step.number) == (point.kind, point.number))
+    steps = (step for step in baseline.timeline.steps if _is_at(point, step))
     is_users = any(step.source or (step.stack and not step.is_in_background) for step in steps)
     is_first = candidate.priority < (REQUIRED_FAULT_PRIORITY if item.has_faults else 1)
     return is_first and (is_users or point.kind in (START, RETURN))
+
+
+def _is_at(point: Point, step: Step) -> bool:
+    return (step.kind, step.number) == (point.kind, point.number)
 
 
 def _with_race_windows(run: Run, workload: Workload) -> Run:

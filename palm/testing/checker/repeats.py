@@ -26,6 +26,9 @@ _BOOKKEEPING = re.compile(r"(?i)(BEGIN(?! IMMEDIATE| EXCLUSIVE)|SAVEPOINT|RELEAS
 _BLOCKS_NO_READER = re.compile(r"(?is)(?!.*unlock)(BEGIN IMMEDIATE|DELETE|INSERT|SELECT|UPDATE|WITH)\b[^;]*;?")
 _LOCKS_OR_CALLS = re.compile(r"(?i)\bFOR\s|\b(?!(avg|cast|coalesce|count|exists|lower|max|min|sum)\()\w+\(")
 """Matches a query with which PostgreSQL may do more than read."""
+_POOL_RESET = "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL;"
+"""The statements that asyncpg's pool sends when it gets a connection back."""
+_MAY_LOCK_SESSION = re.compile(r"(?i)advisory_lock|^(CALL|DO)\b|^SELECT (\* FROM )?(?!count|max|min|sum)[\w.]+ ?\(")
 
 Access = Enum("Access", "NONE READ UNCOMMITTED VISIBLE")
 """A step's effect on other calls. An uncommitted one takes locks, and a visible one changes data or releases locks."""
@@ -79,7 +82,8 @@ class Repeats:
         is_alone = all(
             other is call or other.began_ns > end_ns or (other.ended_ns or inf) < step.at_ns for other in calls
         )
-        if point.fault == "delay" and (is_alone or 0 < len(made) == len(call.effects)):
+        is_finished = bool(made) and all(_access_of(effect) is Access.NONE for effect in call.effects[len(made) :])
+        if point.fault == "delay" and (is_alone or is_finished):
             return _NO_EFFECT
         others = _overlapping(call, calls)
         # The calls that have ended before this one began are part of its name, because none can overtake it.
@@ -150,8 +154,11 @@ def _access_of(step: Step) -> Access:
     own = [other for other in (step.execution.steps if step.execution else ()) if other.kind == step.kind]
     stays_open = next((other.is_in_transaction for other in own if other.index > step.index), False)
     earlier = (_access_of(other) for other in own if other.index < step.index)
-    if step.kind == "postgres" and text.upper() in ("COMMIT", "ROLLBACK"):
+    if step.kind == "postgres" and text.upper().removesuffix(";") in ("COMMIT", "ROLLBACK"):
         return Access.NONE if all(access in (Access.NONE, Access.READ) for access in earlier) else Access.VISIBLE
+    if text == _POOL_RESET:
+        others = (sql for other in own for sql, _ in other.statements if sql != _POOL_RESET)
+        return Access.VISIBLE if any(map(_MAY_LOCK_SESSION.search, others)) else Access.NONE
     if stays_open and _BOOKKEEPING.fullmatch(text):
         return Access.NONE
     # SQLite's rollback is not a step, so the last statement of a transaction stands for its end.
