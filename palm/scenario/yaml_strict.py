@@ -73,7 +73,7 @@ class Text:
     def describe(self) -> str:
         match self.kind:
             case "str":
-                return truncate(repr(self.value))
+                return truncate(repr(_without_passwords(self.value)))
             case "null":
                 return "nothing"
             case "bool":
@@ -116,6 +116,15 @@ class YamlMapping:
 
 
 Node = Text | YamlList | YamlMapping
+
+
+def _without_passwords(text: str) -> str:
+    """Hide the password of a URL or connection string. The text may be invalid, so a password is assumed to reach to
+    the last `@`, or from `password=` to the end.
+    """
+    text = re.sub(r"(?is)(password\s*=).*", r"\1***", text)
+    login, at, server = text.rpartition("@")
+    return re.sub(r"(?s)^((?:[^/]*?://)?+[^:]*:).+", r"\1***", login) + at + server
 
 
 def truncate(text: str) -> str:

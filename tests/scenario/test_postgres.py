@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -192,3 +193,25 @@ def test_only_the_urls_of_the_declared_database_are_replaced(scheme, server, tls
     text = f'["{scheme}://{server}/shop?{tls}options=-csearch_path%3Da", "postgresql://{other}"]'
     replaced = replace_urls(text, parse_destination("postgresql://db/shop"), "postgresql://palm@sim/palm")
     assert replaced == f'["{scheme}://palm@sim/palm?options=-csearch_path%3Da", "postgresql://{other}"]'
+
+
+@given(
+    value=st.sampled_from(
+        [
+            "postgresql://ann:{}@db:port/shop",
+            "mysql://ann@corp:{}@db/shop",
+            "postgresql//ann:{}@db/shop",
+            "redis://:{}@db:port",
+            "postgresql://db:port/shop?password={}",
+            "host=db PASSWORD = '{}' dbname=shop",
+        ]
+    ),
+    symbols=st.text("/?#:&=' \\[", max_size=3),
+    length=st.sampled_from([1, 100]),
+    block=st.sampled_from(["db: {{url: {}}}", "db: {}"]),
+)
+def test_an_invalid_url_does_not_show_its_password(tmp_path_factory, value, symbols, length, block):
+    url = value.format(f"hunter{symbols}{'hunter' * length}")
+    with pytest.raises(ScenarioError, match=r"world.services.db.*\*\*\*") as raised:
+        scenario(tmp_path_factory.mktemp("shop"), {DATABASE: block.format(json.dumps(url))})
+    assert "hunter" not in str(raised.value)
