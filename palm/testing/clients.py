@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cached_property, partial
 from itertools import tee
 from typing import Any, Protocol, Self, cast
@@ -22,6 +23,7 @@ from palm.core.route import RouteText
 from palm.errors import ClientKilled, HarnessError, PalmError
 from palm.messaging.jobs.async_results import AsyncJob
 from palm.messaging.jobs.job import Job, runner_of
+from palm.messaging.middleware import ClientCall
 from palm.messaging.options import check_seconds
 from palm.messaging.remote import route_with_names
 from palm.messaging.steps import Steps, Value, Wake
@@ -37,8 +39,11 @@ from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.stored_tasks import StoredTask
 from palm.testing.idle_time import IdleTime
 from palm.testing.recorder import RecordedJob, Recording
+from palm.wire.metadata import decode_metadata
 
 SETTLE_POLL_S = 0.05
+
+_CALL: ContextVar[RecordedJob | None] = ContextVar("recorded_call", default=None)
 
 
 class _Simulation(Protocol):
@@ -77,6 +82,8 @@ class ClientProcess(SimWorld):
                 job.error = self.killed_error()
 
         self.on_kill.insert(0, reset_client)
+        if client._palm_core.middleware:
+            client._palm_core.middleware += (_record_headers,)
         return self
 
     def killed_error(self) -> ClientKilled:
@@ -123,6 +130,15 @@ class ClientProcess(SimWorld):
     def create_signal(self) -> Signal:
         return _SettlingSignal(super().create_signal(), self)
 
+    @contextmanager
+    def recording_call(self, route: Any, payload: Any, options: dict[str, Any]) -> Iterator[None]:
+        outer = _CALL.get()
+        _CALL.set(self.sim.recording.record_call(route_with_names(route), payload, options))
+        try:
+            yield
+        finally:
+            _CALL.set(outer)  # `reset` would fail when a killed process's coroutine is closed in another context
+
     def record_source(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
         runner = runner_of(job)
         if isinstance(runner.source, AsyncIterable):
@@ -156,8 +172,15 @@ class ClientProcess(SimWorld):
         assert engine is not None and number is not None, "only open jobs are read"
         job_id = JobId(engine.node.peer, engine.node.incarnation, number)
         instrument = self.sim.cluster.instruments[engine.host.name]  # another client may have submitted the job
+        options = {**options, "headers": decode_metadata(runner.spec.metadata).headers}  # with those of middleware
         instrument.numbers[number], sent = self.sim.recording.record_job(job, route, options, job_id)
         return sent
+
+
+def _record_headers(call: ClientCall) -> None:
+    """Record the headers that the test's own middleware has given to a call. This is the client's last middleware."""
+    if (recorded := _CALL.get()) is not None:
+        recorded.options = {**recorded.options, "headers": dict(call.headers)}
 
 
 class _SettlingSignal:
@@ -230,9 +253,9 @@ class RecordedClient(Client):
         return job
 
     def call(self, route: Any, payload: Any, **options: Any) -> Any:
-        self.process.sim.recording.record_call(route_with_names(route), payload, options)
         try:
-            return super().call(route, payload, **options)
+            with self.process.recording_call(route, payload, options):
+                return super().call(route, payload, **options)
         except PalmError:
             self.process.sim.settle()  # the call may still take effect after a timeout
             raise
@@ -257,8 +280,8 @@ class RecordedAsyncClient(AsyncClient):
         return job
 
     async def call(self, route: Any, payload: Any, **options: Any) -> Any:
-        self.process.sim.recording.record_call(route_with_names(route), payload, options)
-        result = await self.process.unless_killed(partial(super().call, route, payload, **options))
+        with self.process.recording_call(route, payload, options):
+            result = await self.process.unless_killed(partial(super().call, route, payload, **options))
         while not self.process.sim.is_settled():
             await asyncio.sleep(SETTLE_POLL_S)
         return result

@@ -185,8 +185,9 @@ class Recording:
         """Record that a fault ends now, unless it has already ended."""
         fault.until = self._now if fault.until is None else min(fault.until, self._now)
 
-    def record_call(self, route: RouteText, payload: Any, options: dict[str, Any]) -> None:
+    def record_call(self, route: RouteText, payload: Any, options: dict[str, Any]) -> RecordedJob:
         self.jobs.append(RecordedJob(route, options, self._now, _bytes_of(payload)))
+        return self.jobs[-1]
 
     def record_job(
         self, job: Job[Any], route: RouteText, options: dict[str, Any], job_id: JobId

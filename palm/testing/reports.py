@@ -61,7 +61,8 @@ def weak_test_reasons(recording: Recording) -> list[str]:
     """Return the reasons why a test that passed may be too weak to reveal bugs. This function is for tests that inject
     their own faults.
     """
-    if not recording.timeline.executions:
+    asked_for_faults = recording.faults or recording.steps or recording.scheduled
+    if not asked_for_faults or not recording.timeline.executions:
         return []
     reasons = [f"{name} got no work" for name in sorted(idle_instances(recording.timeline, recording.workers))]
     return [*reasons, "no fault touched a message"] if recording.had_no_effective_fault else reasons
