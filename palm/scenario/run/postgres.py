@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -22,8 +21,6 @@ from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.sim.user_code.user_files import describe_error
 
-_DISCARD = logging.NullHandler()
-
 
 def start_postgres(services: Services, declared: Destination, setup: CodeRef | None, env: Mapping[str, str]) -> str:
     """Provide the database, put its URL into the environment variables that `env` has set, and return that URL."""
@@ -31,8 +28,6 @@ def start_postgres(services: Services, declared: Destination, setup: CodeRef | N
         url = shared_server().url
     except SkipTest:
         raise ScenarioError(f"this service needs {REQUIREMENT}") from None
-    # Otherwise SQLAlchemy prints a traceback when it collects the connection of a killed process, even after the run.
-    logging.getLogger("sqlalchemy.pool").addHandler(_DISCARD)
     for name in env:
         os.environ[name] = replace_urls(os.environ[name], declared, url)
     if setup is None:

@@ -12,6 +12,7 @@ from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.wire import Message, pop_message
 from palm.sim.services.service import Client, ServiceRequest
+from palm.sim.user_code.concurrency.orphans import watch_sqlalchemy_pools
 from palm.sim.user_code.effects import Statement
 
 _MAX_SHOWN_CHARACTERS = 300
@@ -37,6 +38,7 @@ class Session:
     """
 
     def __init__(self, database: Database, client: Client) -> None:
+        watch_sqlalchemy_pools()
         self._database = database
         self._client = client
         self._backend = Backend(database, client)

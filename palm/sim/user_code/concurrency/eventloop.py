@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from asyncio import events, tasks
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
 from typing import Any, TypeVarTuple, Unpack
+from weakref import WeakKeyDictionary
 
 from palm.ports.host import Timer
 from palm.sim.kernel import NANOSECONDS
@@ -27,6 +28,7 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess, silence_finalizers
 from palm.sim.user_code.concurrency.stacks import greenlet
 from palm.sim.user_code.concurrency.threads import thread_identity
+from palm.sim.user_code.concurrency.unwinding import close_completely
 from palm.sim.user_code.effects import Process
 from palm.sim.user_code.environment import Environment
 from palm.sim.user_code.origin import INHERITED, current_origin
@@ -53,6 +55,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._scheduler = self.process = scheduler
         self._environment = environment
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
+        """The async generators that have started on this loop, oldest first."""
+        self._outer_hooks = sys.get_asyncgen_hooks()
         self._numbers = count(1)
         self._ready: deque[asyncio.Handle] = deque()
         """A queue whose first entry is the callback that is running. The other entries are the callbacks that became
@@ -90,7 +95,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         silence_finalizers()
         for task in self._tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]  # private; the task is killed deliberately
-        self._scheduler.stacks.at_close(self._close_coroutines)
+        self._scheduler.stacks.at_close(partial(self._close_coroutines, list(self._generators)))
 
     def enter(self) -> None:
         """Make this loop the current thread's running loop."""
@@ -100,6 +105,8 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         if outer is not None and outer_task is not None:
             tasks._leave_task(outer, outer_task)
         self._outer = outer, outer_task
+        self._outer_hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(self._generators.setdefault, None)
         events._set_running_loop(self)
         self._running = True
         if self._blocked_task is not None:
@@ -114,6 +121,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             tasks._leave_task(self, self._blocked_task)
         self._running = False
         outer, outer_task = self._outer
+        sys.set_asyncgen_hooks(*self._outer_hooks)
         events._set_running_loop(outer)
         if outer is not None and outer_task is not None:
             tasks._enter_task(outer, outer_task)
@@ -282,11 +290,14 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self.leave()
             sandbox.enter(previous)
 
-    def _close_coroutines(self) -> None:
+    def _close_coroutines(self, generators: list[AsyncGenerator[Any, Any]]) -> None:
         with sandbox.entered(self._environment):
             for task in list(self._tasks):
-                with suppress(BaseException):  # a library's clean-up failed or was aborted, in a dead process
-                    task.get_coro().close()
+                close_completely(task.get_coro())
+            for generator in dict.fromkeys([*generators, *self._generators]):
+                close_completely(generator)
+            for task in list(self._tasks):  # a library's clean-up may have created more
+                close_completely(task.get_coro())
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)

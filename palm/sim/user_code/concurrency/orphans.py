@@ -1,4 +1,4 @@
-"""Suppresses the "never closed" warnings of async clients, such as aiohttp sessions, whose simulated process has died.
+"""Suppresses the "never closed" warnings of async clients and connection pools whose simulated process has died.
 
 Without this module, the garbage collector would emit those warnings during some later test.
 """
@@ -6,8 +6,15 @@ Without this module, the garbage collector would emit those warnings during some
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
+
+from greenlet import GreenletExit
+
+from palm.sim.user_code.effects import current_process
 
 CLASSES = {
     "aiohttp.client": ("ClientSession",),
@@ -56,3 +63,26 @@ def _unless_orphaned(real: Callable[[Any], None]) -> Callable[[Any], None]:
             real(self)
 
     return __del__
+
+
+def watch_sqlalchemy_pools() -> None:
+    """Invalidate the connections that processes have not returned to their pools when the simulation closes.
+
+    Otherwise SQLAlchemy would try to roll them back when it collects them, and log a traceback. Call this function
+    while a connection is being opened, because user code may import SQLAlchemy at any time before that.
+    """
+    pool = getattr(sys.modules.get("sqlalchemy.pool"), "Pool", None)
+    if pool is not None and pool not in _silenced:
+        _silenced.add(pool)
+        sys.modules["sqlalchemy.event"].listen(pool, "connect", _on_connect)
+
+
+def _on_connect(connection: object, entry: Any) -> None:
+    if (process := current_process()) is not None:
+        process.stacks.at_close(partial(_invalidate_if_in_use, weakref.ref(entry)))
+
+
+def _invalidate_if_in_use(reference: Callable[[], Any]) -> None:
+    if getattr(entry := reference(), "in_use", False):
+        with suppress(Exception, GreenletExit):  # the user's own listeners are aborted
+            entry.invalidate()

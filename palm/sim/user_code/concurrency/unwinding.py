@@ -15,10 +15,11 @@ import logging
 import signal
 import sys
 import threading
+import traceback
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from types import CodeType, FrameType, FunctionType
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any
 
 from greenlet import GreenletExit
@@ -26,6 +27,8 @@ from greenlet import GreenletExit
 from palm.sim.user_code.user_files import has_users_class, is_user_file
 
 MAX_SEARCHED_OBJECTS = 10_000
+MAX_CLOSES = 1000
+"""How many steps `close_completely` takes at most. A library may catch every exception and await again forever."""
 
 
 @contextmanager
@@ -94,6 +97,43 @@ def _instrument(code: CodeType) -> None:
     monitoring.set_local_events(tool, code, monitoring.events.PY_RETURN)
     monitoring.set_local_events(tool, code, 0)
     monitoring.free_tool_id(tool)
+
+
+def close_completely(outermost: Any) -> None:
+    """Close a coroutine or async generator, and those that it awaits. Call this inside a `user_code_skipped` block.
+
+    One `close` is not enough if a library awaits in its clean-up. The garbage collector would close the rest during a
+    later test, and report "coroutine ignored GeneratorExit".
+    """
+    unfinished = _await_chain(outermost)
+    for _ in range(MAX_CLOSES):
+        if not unfinished:
+            return
+        innermost = unfinished.pop()
+        if isinstance(innermost, AsyncGeneratorType):  # `aclose` refuses one that is in the middle of an `await`
+            ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(innermost))
+            unfinished += _await_chain(innermost)[1:]
+            continue
+        try:
+            innermost.close()
+        except BaseException as error:  # a library's clean-up failed or was aborted, in a dead process
+            traceback.clear_frames(error.__traceback__)  # they may hold a coroutine that was never awaited
+        if getattr(innermost, "cr_suspended", False):
+            unfinished += _await_chain(innermost)
+
+
+def _await_chain(outermost: Any) -> list[Any]:
+    chain = [outermost]
+    while (inner := _awaited_by(chain[-1])) is not None and inner not in chain:
+        chain.append(inner)
+    return chain
+
+
+def _awaited_by(outer: Any) -> Any:
+    """Return the coroutine that `outer` awaits, directly or through a wrapper such as the timeline's, or None."""
+    awaited = outer.ag_await if isinstance(outer, AsyncGeneratorType) else getattr(outer, "cr_await", None)
+    candidates = (awaited, *gc.get_referents(awaited))
+    return next((inner for inner in candidates if type(inner) is CoroutineType and inner.cr_suspended), None)
 
 
 def disable_finalizers(server: object) -> None:
