@@ -45,7 +45,6 @@ class Database(Protocol):
     def dialect(self) -> Dialect: ...
 
     def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]: ...
-    def read(self, queries: Sequence[Statement]) -> list[list[Row]]: ...
 
 
 class Label(NamedTuple):
@@ -201,7 +200,8 @@ class _Watch:
 
     def _find(self, searches: Sequence[Statement]) -> dict[str, _Session]:
         try:
-            results = self._database.read(searches)
+            with self._database.transaction() as tx:  # not `read`, which fails if a pooler sends it to a standby
+                results = tx.commit_batch(searches)
         except JournalError as error:
             if error.reason == "unavailable" or error.statement_index is None:  # as for a refused login
                 raise

@@ -25,6 +25,7 @@ from tests.conformance.test_journal_deployments import sql
 from tests.released.test_together import released
 from tests.support.cluster import Cluster, cluster, wait_until
 from tests.support.letters import Letters
+from tests.support.services import pgpool
 from tests.support.stalling_link import StallingLink
 from tests.support.tools import require
 
@@ -100,6 +101,19 @@ def test_stream_finishes_after_it_stalls_in_a_write(shop, url, tmp_path, caplog,
             link.cut_stalled_client()
             assert isinstance(owner.exception(60), palm.JobTakenOver)
     assert sql(url, "SELECT id FROM sales ORDER BY id") == [(id,) for id in range(5)]
+    assert "ended the stalled PostgreSQL session" in caplog.text
+
+
+def test_job_reconnects_behind_a_pooler_that_sends_reads_to_a_standby(shop, replicated_postgres, caplog) -> None:
+    primary, standby = replicated_postgres
+    settings = ["backend_hostname1 = '127.0.0.1'", f"backend_port1 = {standby}"]
+    settings += ["backend_weight0 = 0", "backend_weight1 = 1"]
+    with (
+        pgpool(f"postgresql://palm@127.0.0.1:{primary}/postgres", *settings) as url,
+        closing(StallingLink(url, INSERT_SALE, is_lost=True)) as link,
+        palm.Client(shop.endpoint, journal=link.url, timeout=10) as client,
+    ):
+        assert client.run("job", range(5), "shop.sell", into=palm.Table("sales")).ledger.delivered == 5
     assert "ended the stalled PostgreSQL session" in caplog.text
 
 

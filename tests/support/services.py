@@ -86,7 +86,14 @@ def pgbouncer(postgres_url: str, *settings: str) -> Iterator[str]:
 
 @pytest.fixture
 def pgpool_url(postgres_url: str) -> Iterator[str]:
-    """The URL of the database `postgres_url` behind Pgpool-II. The test fails if Pgpool-II starts a failover."""
+    """The URL of the database `postgres_url` behind Pgpool-II."""
+    with pgpool(postgres_url) as url:
+        yield url
+
+
+@contextmanager
+def pgpool(postgres_url: str, *settings: str) -> Iterator[str]:
+    """Like `pgbouncer`, but for Pgpool-II. The test fails if that starts a failover."""
     program = require("pgpool")
     (port, admin_port), direct = free_ports(2), urlsplit(postgres_url).port
     folder = Path(tempfile.mkdtemp(prefix="palm-pgpool-", dir="/tmp"))
@@ -108,13 +115,15 @@ def pgpool_url(postgres_url: str) -> Iterator[str]:
         socket_dir = '{folder}'
         pcp_socket_dir = '{folder}'
         """
+        + "".join(f"{line}\n" for line in settings)
     )
     command = [program, "--dont-detach", "-f", str(folder / "conf"), "-F", str(folder / "admins")]
     with _running(command, folder, "successfully started"):
-        yield postgres_url.replace(f":{direct}/", f":{port}/")
-        log = (folder / "log").read_text()
-        # If it were killed, it would leave its shared memory and semaphores behind.
-        subprocess.run([*command, "--mode=immediate", "stop"], capture_output=True, timeout=START_S)
+        try:
+            yield postgres_url.replace(f":{direct}/", f":{port}/")
+            log = (folder / "log").read_text()
+        finally:  # if it were killed, it would leave its shared memory and semaphores behind
+            subprocess.run([*command, "--mode=immediate", "stop"], capture_output=True, timeout=START_S)
     assert "degenerat" not in log, log
 
 

@@ -13,7 +13,7 @@ from palm.errors import BadRequest, ConnectorError, JournalError
 from palm.journal.pool import Connection
 from palm.journal.sqlite import LOCK_TIMEOUT_S, SqliteConnection, SqliteDatabase
 from palm.journal.urls import database_at
-from palm.ports.journal import Dialect, Row, Statement, Transaction
+from palm.ports.journal import Dialect, Transaction
 
 MAX_POSTGRES_NAME_BYTES = 63
 
@@ -66,11 +66,6 @@ class UserDatabase:
             except JournalError:
                 self.close()
             raise
-
-    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
-        """Return the rows of each query, in one round trip."""
-        with self.transaction() as tx:
-            return tx.commit_batch(queries)
 
     def close(self) -> None:
         if self._connection is not None:
