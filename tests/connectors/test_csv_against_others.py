@@ -147,7 +147,7 @@ def test_quoted_cells_are_split_as_by_the_csv_module(path, rows, delimiter, quot
 )
 def test_columns_are_converted_like_single_cells(path, cells, cls):
     path.write_text("a,b\n" + "".join(f"x,{cell}\n" for cell in cells))
-    with mock.patch.object(CsvRows, "_plain_converter", return_value=lambda values: None):
+    with mock.patch.object(CsvRows, "_convert_plainly", return_value=None):
         expected = rows_of(path, types={"b": cls})
     assert repr(rows_of(path, types={"b": cls})) == repr(expected)
 

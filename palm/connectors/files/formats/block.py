@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 from typing import Any, Callable, Mapping, NamedTuple, Sequence
 
@@ -45,3 +46,14 @@ class ColumnRows(Sequence[bytes]):
         return (
             replace(self, columns=cells) if isinstance(index, slice) else msgspec.json.encode(self.record_class(*cells))
         )
+
+
+def record_class_for(names: Sequence[str]) -> Callable[..., Any] | None:
+    """Return a class that takes the cells of a row, and that msgspec encodes as an object with these different names.
+
+    Returns None if a name needs escapes in JSON, which msgspec refuses.
+    """
+    if re.search(r'["\\\0-\x1f]', "".join(names)):
+        return None
+    renamed = {f"cell_{index}": name for index, name in enumerate(names)}
+    return msgspec.defstruct("Record", list(renamed), rename=renamed, gc=False)

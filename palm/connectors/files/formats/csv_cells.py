@@ -129,6 +129,8 @@ class CellParser:
         self._name = name
         self._field = field
         self._kind = kind_of(field.type)
+        self._is_text = is_text_field(field)
+        self._stays_text = field.type in (None, "string") and cls in (None, str)
         self._cls = cls
         self._decimal = decimal
         self._date_format = date_format
@@ -140,8 +142,9 @@ class CellParser:
 
         Raises ValueError with a message that names the column.
         """
-        field, kind = self._field, self._kind
-        is_text = is_text_field(field)
+        if cell is not None and self._stays_text:
+            return cell
+        field, kind, is_text = self._field, self._kind, self._is_text
         if cell is None or not is_text and cell.strip() in self._nulls:
             return OMITTED if field.has_default and not field.is_nullable else None
         try:

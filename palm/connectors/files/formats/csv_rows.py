@@ -11,22 +11,15 @@ import re
 from collections import Counter, deque
 from contextlib import suppress
 from dataclasses import dataclass
-from decimal import Decimal
+from functools import partial
 from itertools import chain, islice, repeat
-from types import GenericAlias
 from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Mapping, Sequence
 
 import msgspec
 
-from palm.connectors.files.formats.block import Block, ColumnRows
-from palm.connectors.files.formats.csv_cells import (
-    AMBIGUOUS_NUMBER,
-    NUMBER_KINDS,
-    OMITTED,
-    CellParser,
-    Spellings,
-    is_text_field,
-)
+from palm.connectors.files.formats.block import Block, ColumnRows, record_class_for
+from palm.connectors.files.formats.csv_cells import OMITTED, Spellings
+from palm.connectors.files.formats.csv_columns import Column, ColumnConverter
 from palm.connectors.files.formats.csv_dialect import (
     detect_delimiter,
     detect_quoting,
@@ -49,16 +42,6 @@ _BLOCK_ROWS, _BLOCK_PARTS = 256, 16
 """The number of rows that are converted together, and of the parts into which a block with an unusual row is split."""
 _CELL_CHARS = 64
 """More than the characters that a number or a date can gain when it is converted."""
-_MISREAD = {
-    int: re.compile(r"e|E|\.(?:0*[1-9]|(?<=\d{16}\.))"),  # rounded to a float first
-    float: re.compile(r"(?m)n|N|-0$"),  # NaN and infinity become null, and -0 loses its sign
-    Decimal: re.compile(r"(?m)n|N|_|-0$"),  # Python's own spellings, such as sNaN and 1__0, are accepted
-    bool: re.compile("-"),
-}
-"""For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
-_HARMLESS = {int: b"0123456789\n-", float: b"0123456789\n.", Decimal: b"0123456789\n.", bool: b"01\ntruefals"}
-"""For each type, characters in which `_MISREAD` cannot match. Checking for others is ten times as fast as searching."""
-_THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
 _encode_lines = msgspec.json.Encoder().encode_lines
@@ -151,12 +134,8 @@ class CsvRows:
         self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
         self._width = len(self._columns)
         self._choose_parsers(fields)
-        names = {f"cell_{index}": name for index, name in enumerate(self._columns)}
-        has_odd_names = any(re.search(r'["\\\0-\x1f]', name) for name in self._columns)
-        self._record_class = msgspec.defstruct("Record", list(names), rename=None if has_odd_names else names, gc=False)
-        self._convert_columns = (
-            (lambda values: None) if options.spreadsheet or has_odd_names else self._plain_converter()
-        )
+        self._record_class = None if options.spreadsheet else record_class_for(self._columns)
+        """None if each row must be converted alone."""
 
     def read(self, count: int, size_bytes: int) -> Block:
         count = min(count, _BLOCK_ROWS)
@@ -170,10 +149,9 @@ class CsvRows:
                 text.encode()  # fails for bytes that could not be decoded
                 cells: list[Any] = self._split_plainly(text, text.count("\n"))
                 cells = cells or [*zip(*self._split_whole_lines(_lines_of(text)), strict=True)]
-                if cells and (values := self._convert_columns(cells)):
-                    # Only the columns of a `CellParser` are lazy, and can have values of several classes.
-                    classes = [None if type(column) is map else type(column[0]) for column in values]
-                    values = [list(column) if type(column) is map else column for column in values]
+                if cells and self._record_class:
+                    columns = self._convert_columns(cells, partial(_lines_of, text))
+                    values, classes = [column.values for column in columns], [column.cls for column in columns]
                     self.text.line_number += (count := len(values[0]))
                     rows = ColumnRows(self._columns, values, classes, self._record_class, len(text))
                     return Block(self.text.last_line_numbers(count), rows)
@@ -183,11 +161,10 @@ class CsvRows:
 
     def _block_of(self, lines: list[str], count: int) -> Block:
         line_numbers = self.text.last_line_numbers(len(lines))
-        with suppress(ValueError):
-            if (columns := self._split_plainly("".join(lines), len(lines))) and (
-                payloads := self._convert_plainly(columns)
-            ):
+        if columns := self._split_plainly("".join(lines), len(lines)):
+            if payloads := self._convert_plainly(columns, lines):
                 return Block(line_numbers, payloads)
+            return Block.of(self._convert_in_parts(line_numbers, [*zip(*columns, strict=True)], lines))
         if rows := self._split_whole_lines(lines):
             return Block.of(self._convert(line_numbers, rows, lines))
         self._pending_lines += lines
@@ -246,19 +223,18 @@ class CsvRows:
             name: field.type for name, field in zip(self._columns, fields, strict=True)
         }
         self._fields = fields
-        self._parsers = {
-            index: CellParser(
-                name, field, options.types.get(name), options.decimal, options.date_format, options.nulls, self._survey
-            )
-            for index, (name, field) in enumerate(zip(self._columns, fields, strict=True))
-            if field.is_nullable or field.type not in (None, "string")
-        }
+        by_name = dict(zip(self._columns, fields, strict=True))
+        self._converter = ColumnConverter(by_name, options, self.delimiter, self._survey)
 
     def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
         """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
-        with suppress(ValueError):
-            if Unreadable not in map(type, rows) and (payloads := self._convert_plainly([*zip(*rows, strict=True)])):
-                return dict(zip(numbers, payloads, strict=True))
+        if Unreadable not in map(type, rows) and (payloads := self._convert_plainly([*zip(*rows, strict=True)], texts)):
+            return dict(zip(numbers, payloads, strict=True))
+        return self._convert_in_parts(numbers, rows, texts)
+
+    def _convert_in_parts(
+        self, numbers: Sequence[int], rows: list[Any], texts: list[str]
+    ) -> dict[int, bytes | Unreadable]:
         if len(rows) == 1:
             return {numbers[0]: self._convert_carefully(numbers[0], rows[0], texts[0])}
         records, step = dict[int, bytes | Unreadable](), max(1, len(rows) // _BLOCK_PARTS)
@@ -267,7 +243,7 @@ class CsvRows:
             records |= self._convert(numbers[part], rows[part], texts[part])
         return records
 
-    def _convert_carefully(self, number: int, row: list[str] | Unreadable, text: str) -> bytes | Unreadable:
+    def _convert_carefully(self, number: int, row: Sequence[str] | Unreadable, text: str) -> bytes | Unreadable:
         if isinstance(row, Unreadable):
             return row
         if self._options.spreadsheet:
@@ -276,64 +252,26 @@ class CsvRows:
         nulls = self._options.nulls
         cells = mark_nulls(row, text if self.decisions.quoting else "", self.delimiter, ("", *nulls))
         try:
-            for index, (name, field, cell) in enumerate(zip(self._columns, self._fields, cells, strict=True)):
-                if cell is None and row[index] not in nulls and is_text_field(field) and not field.is_nullable:
-                    continue  # an empty string
-                if index in self._parsers:
-                    record[name] = self._parsers[index].parse(cell)
-                elif cell is None:
-                    record[name] = OMITTED if field.has_default else None
+            for name, parser, cell in zip(self._columns, self._converter.parsers, cells, strict=True):
+                is_empty_string = cell is None and record[name] not in parser.nulls
+                if not is_empty_string:
+                    record[name] = parser.parse_cell(cell)
             return msgspec.json.encode({name: value for name, value in record.items() if value is not OMITTED})
         except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
             return self.text.unreadable(number, text, str(error))
 
-    def _convert_plainly(self, cells: list[Any]) -> list[bytes] | None:
-        values = self._convert_columns(cells)
-        return values and _encode_lines(map(self._record_class, *values)).splitlines()
+    def _convert_plainly(self, cells: list[Any], texts: list[str]) -> list[bytes] | None:
+        """Encode rows, given the cells of each column. Returns None if some row needs `_convert_carefully`."""
+        if not cells or self._record_class is None:
+            return None
+        try:
+            values = [column.values for column in self._convert_columns(cells, lambda: texts)]
+            return _encode_lines(map(self._record_class, *values)).splitlines()
+        except ValueError:
+            return None
 
-    def _plain_converter(self) -> Callable[[list[Any]], list[Any] | None]:
-        """Return a function that converts the cells of each column. It returns None, or it or its columns raise
-        ValueError, if some row needs `_convert_carefully`.
-
-        msgspec converts plain numbers and booleans much faster than `CellParser`, which gets the other columns, and all
-        columns of a row that msgspec rejects or could misread.
-        """
-        columns = self._columns
-        classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
-        plain = {
-            index: (GenericAlias(list, classes[kind]), _HARMLESS[classes[kind]], _MISREAD[classes[kind]])
-            for index in self._parsers
-            if (kind := kind_of(self.types[columns[index]])) in classes
-            and self._options.types.get(columns[index]) in (None, classes[kind])
-        }
-        others = [(index, parser.parse) for index, parser in self._parsers.items() if index not in plain]
-        others = [(index, parse) for index, parse in others if self.types[columns[index]] not in (None, "string")]
-        has_nullable_text = len(plain) + len(others) < len(self._parsers)
-        nulls = set(map(str.strip, self._options.nulls))
-
-        def convert(values: list[Any]) -> list[Any] | None:
-            if (has_nullable_text or others) and not all(map(all, values)):
-                return None
-            if nulls and not nulls.isdisjoint(map(str.strip, chain.from_iterable(values))):
-                return None
-            for index, (list_class, harmless, misread) in plain.items():
-                cells = "\n".join(values[index])
-                if cells.encode().translate(None, harmless) and misread.search(cells):
-                    return None
-                if "." in cells and _THREE_DECIMALS.search(cells) and self._has_thousands_dot(index, cells):
-                    return None
-                values[index] = msgspec.convert(values[index], list_class, strict=False)
-            for index, parse in others:
-                values[index] = map(parse, values[index])
-            return values
-
-        return convert
-
-    def _has_thousands_dot(self, index: int, cells: str) -> bool:
-        """Whether a column's cells, one on each line, have a dot that may not be a decimal point."""
-        if self._options.decimal or not AMBIGUOUS_NUMBER.search(cells):
-            return False
-        return self._survey().decimal_separator(kind_of(self._fields[index].type)) != "."
+    def _convert_columns(self, cells: list[Any], row_texts: Callable[[], list[str]]) -> list[Column]:
+        return self._converter.convert(cells, row_texts if self.decisions.quoting else list)
 
     def _survey(self) -> Spellings:
         """Return how the file spells numbers and dates. The first call reads the whole file."""
@@ -376,11 +314,11 @@ class CsvRows:
         return names
 
     def _split_plainly(self, text: str, line_count: int) -> list[list[str]]:
-        """Return the cells of each column, or nothing unless every line is a row that begins with text, and has quote
+        """Return the cells of each column, or nothing unless every line is certainly a row with text, and has quote
         marks only around whole cells. This takes half as long as the `csv` module.
         """
         delimiter, width = self.delimiter, self._width
-        if not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
+        if not text or not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
             return []
         text = text.replace("\r\n", "\n") if "\r" in text else text
         pieces = text.split('"')
@@ -404,7 +342,8 @@ class CsvRows:
                 columns = [cells[index :: width + 1] for index in range(width)]
             else:
                 return []
-        return columns if all(map(str.strip, columns[0], repeat(BLANK))) else []
+        has_full_column = any(all(map(str.strip, column, repeat(BLANK))) for column in columns)
+        return columns if has_full_column else []
 
     def _split_whole_lines(self, lines: list[str]) -> list[Any]:
         """Return the cells of each line, or nothing unless every line is a complete row with text."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import re
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, BinaryIO, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from palm.connectors.files.formats.block import Block
+from palm.connectors.files.formats.block import Block, record_class_for
 from palm.connectors.files.formats.csv_writer import Rows
 from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.storage.column_file import ColumnFile
@@ -19,6 +20,7 @@ from palm.named_jobs.row_values import decode_result, typed_value
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, map_of
 from palm.payloads.declared import StringForm
+from palm.payloads.values import check_finite
 
 _BATCH_ROWS = 1024
 _MAX_CHUNK_BATCH_ROWS = 16_384
@@ -27,6 +29,8 @@ _MAX_WIDE_BATCH_ROWS = 32_768
 """The same for wide tables, whose chunks may be larger."""
 _MIN_WIDE_COLUMNS = 16
 """This decides where chunks end, so read `chunks.parquet_chunk_bytes` before changing it."""
+_MAX_ENCODED_BYTES = 4 << 20
+"""The rows of a larger batch are encoded one by one, so that their JSON is not in memory all at once."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
@@ -37,6 +41,8 @@ _KINDS = {
     "duration": "duration", "extension<arrow.uuid>": "uuid",
 }  # fmt: skip
 """The column type for the name of an Arrow type without its size."""
+
+_encode_json = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
 
 
 class ParquetRows:
@@ -129,21 +135,39 @@ class ParquetRows:
                 del self._recent[0]
             self._recent.append(batch)
             self._recent_end = self._next_row + len(batch)
-            try:
-                rows = batch.to_pylist()
-            except _CONVERSION_ERRORS:
-                rows = None
-            for index in range(len(batch)):
+            columns = _cells_by_name(batch)
+            for record in self._encode_together(batch, columns) or self._encode_each(batch, columns):
                 self._next_row += 1
-                try:
-                    record = self._encode(rows[index] if rows else batch.slice(index, 1).to_pylist()[0])
-                except (*_CONVERSION_ERRORS, AttributeError):
-                    record = Unreadable(_unconvertible_column(batch.slice(index, 1), self._encode))
-                if isinstance(record, Unreadable) and self._chunk:
-                    record = record.raw  # a chunk is not JSON, and the record only counts its size
-                elif isinstance(record, Unreadable):
-                    record = Unreadable(f"{self._name}, row {self._next_row}: {record.reason}", record.raw)
                 yield record
+
+    @cached_property
+    def _record_class(self) -> Callable[..., Any] | None:
+        return None if self._columns.has_maps else record_class_for(self._file.schema.names)
+
+    def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> list[bytes]:
+        """Return the payloads of all rows, or nothing if they must be encoded one by one."""
+        if not columns or self._record_class is None or batch.get_total_buffer_size() > _MAX_ENCODED_BYTES:
+            return []
+        try:
+            for field in batch.schema:
+                if re.search("float|double|extension", str(field.type)):
+                    check_finite(columns[field.name], str)
+            return list(map(_encode_json, map(self._record_class, *columns.values())))
+        except (*_CONVERSION_ERRORS, AttributeError):
+            return []
+
+    def _encode_each(self, batch: Any, columns: dict[str, list[Any]]) -> Iterator[bytes | Unreadable]:
+        rows = (dict(zip(columns, cells, strict=True)) for cells in zip(*columns.values(), strict=True))
+        for index in range(len(batch)):
+            try:
+                record = self._encode(next(rows) if columns else batch.slice(index, 1).to_pylist()[0])
+            except (*_CONVERSION_ERRORS, AttributeError):
+                record = Unreadable(_unconvertible_column(batch.slice(index, 1), self._encode))
+            if isinstance(record, Unreadable) and self._chunk:
+                record = record.raw  # a chunk is not JSON, and the record only counts its size
+            elif isinstance(record, Unreadable):
+                record = Unreadable(f"{self._name}, row {self._next_row + 1}: {record.reason}", record.raw)
+            yield record
 
     def last_rows(self, count: int) -> Any:
         """Return the rows that `read` has returned last, as an Arrow table."""
@@ -179,9 +203,24 @@ class _Columns:
             elif has_maps:
                 self._nested[field.name] = self.types[field.name]
 
+    @property
+    def has_maps(self) -> bool:
+        return bool(self._nested)
+
     def with_objects(self, row: dict[str, Any]) -> dict[str, Any]:
         """Replace the lists of pairs that pyarrow returns for maps. Raises ValueError if a map has a key twice."""
         return dict(_with_objects(row, self._nested)) if self._nested else row
+
+
+def _cells_by_name(batch: Any) -> dict[str, list[Any]]:
+    """Return the values of each column, or nothing if one has no Python value, or a name occurs twice."""
+    from palm.connectors.files.formats.parquet_cells import cells_of  # imports pyarrow
+
+    try:
+        columns = dict(zip(batch.schema.names, map(cells_of, batch.columns), strict=True))
+    except _CONVERSION_ERRORS:
+        return {}
+    return columns if len(columns) == batch.num_columns else {}
 
 
 def _with_objects(value: Any, column_type: ColumnType) -> Any:
@@ -254,13 +293,12 @@ def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Row
     texts = {name for name in dicts if columns.types[name] == "string"}
     structs = {name for name in dicts if map_members(dicts[name]) and isinstance(columns.types[name], dict)}
     types = columns.types | {name: dicts[name] for name in texts | structs}
-    encode = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
     for batch in parquet.iter_batches(_BATCH_ROWS, use_threads=False):
         rows = [_spell_out_floats(columns.with_objects(row)) for row in batch.to_pylist()]
         for row in rows:
             row.update((name, typed_value(row[name], "json[text]")) for name in texts)
             row.update((name, _without_nulls(row[name])) for name in structs if row[name])
-        yield decode_result(encode(rows), StringForm.OTHER, [types]), types
+        yield decode_result(_encode_json(rows), StringForm.OTHER, [types]), types
 
 
 def _without_nulls(struct: dict[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,254 @@
+"""Converts the cells of many CSV rows at once, column by column.
+
+`CellParser` defines the value of a cell. The shortcuts here give the same values for the usual spellings without
+running Python code for each cell, and leave any other column to it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from contextlib import suppress
+from datetime import datetime, time
+from decimal import Decimal
+from itertools import chain, compress
+from types import GenericAlias
+from typing import Any, Callable, NamedTuple, Sequence
+
+import msgspec
+
+from palm.connectors.files.formats.csv_cells import AMBIGUOUS_NUMBER, NUMBER_KINDS, CellParser, Spellings, is_text_field
+from palm.connectors.files.formats.csv_writer import mark_nulls
+from palm.connectors.files.read_options import ReadOptions
+from palm.named_jobs.row_values import NANOSECONDS, TIME_KINDS, decode_exactly, encode_exactly
+from palm.payloads.column_types import Field, kind_of, scalars_in
+
+_MISREAD = {
+    int: re.compile(r"e|E|\.(?:0*[1-9]|(?<=\d{16}\.))"),  # rounded to a float first
+    float: re.compile(r"(?m)n|N|-0$"),  # NaN and infinity become null, and -0 loses its sign
+    Decimal: re.compile(r"(?m)n|N|_|-0$"),  # Python's own spellings, such as sNaN and 1__0, are accepted
+    bool: re.compile("-"),
+}
+"""For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
+_HARMLESS = {int: b"0123456789\n-", float: b"0123456789\n.", Decimal: b"0123456789\n.", bool: b"01\ntruefals"}
+"""For each type, characters in which `_MISREAD` cannot match. Checking for others is ten times as fast as searching."""
+_THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
+
+# A cell's shape has 0 for each digit. A column has few different shapes, so matching them takes no time.
+_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
+_DATE_SHAPE = b"0000-00-00"
+_TIME_SHAPE = re.compile(rb"00:00(:00(\.0+)?)?(Z|[-+]00(:?00)?)?")
+_ISO_SHAPE = re.compile(_DATE_SHAPE + b"[T ]" + _TIME_SHAPE.pattern)
+_RFC_3339_SHAPE = re.compile(_DATE_SHAPE + rb"[T ]00:00:00(\.0+)?(Z|[-+]00:00)?")
+
+
+class Column(NamedTuple):
+    """Values that msgspec encodes as their column's type, and the class of all of them if that is known."""
+
+    values: Sequence[Any]
+    cls: type | None = None
+
+
+class ColumnConverter:
+    """Converts the blocks of one file.
+
+    Attributes:
+        parsers: The parser of each column.
+    """
+
+    def __init__(
+        self, fields: dict[str, Field], options: ReadOptions, delimiter: str, spellings: Callable[[], Spellings]
+    ) -> None:
+        self.parsers = [ColumnParser(name, field, options, spellings) for name, field in fields.items()]
+        self._delimiter = delimiter
+        self._nulls = ("", *options.nulls)
+        self._stripped_nulls = set(map(str.strip, options.nulls))
+        self._checked_texts = [index for index, parser in enumerate(self.parsers) if parser.is_checked_text]
+        inside = rf"[^{re.escape(delimiter)} \r\n]"
+        self._quoted_null = re.compile(rf'"(?<!{inside}")(?:{"|".join(map(re.escape, self._nulls))})"(?!{inside})')
+
+    def convert(self, cells: list[Any], quoted_rows: Callable[[], list[str]]) -> list[Column]:
+        """Convert the cells of each column. Raises ValueError if a row must be converted alone, as when it is invalid.
+
+        `quoted_rows` returns each row as it is in the file, or nothing if quote marks do not enclose cells.
+        """
+        columns = []
+        marked = None
+        for index, (parser, column) in enumerate(zip(self.parsers, cells, strict=True)):
+            is_filled = parser.find_filled(column)
+            if is_filled is None:
+                columns.append(parser.parse_filled(column))
+                continue
+            if parser.depends_on_quotes:
+                if marked is None:
+                    marked = self._mark_nulls(cells, quoted_rows())
+                if marked:
+                    is_filled = [flag or row[index] is not None for flag, row in zip(is_filled, marked, strict=True)]
+            columns.append(parser.parse_with_gaps(column, is_filled))
+        if self._checked_texts:
+            self._check_texts(cells, columns)
+        return columns
+
+    def _mark_nulls(self, cells: list[Any], texts: list[str]) -> list[list[str | None]]:
+        """Return the rows with None for each null that has no quotes, or nothing if no null has any."""
+        if not self._quoted_null.search("".join(texts)):
+            return []
+        rows = zip(texts, *cells, strict=True)
+        return [mark_nulls(row, text, self._delimiter, self._nulls) for text, *row in rows]
+
+    def _check_texts(self, cells: list[Any], columns: list[Column]) -> None:
+        """Raise ValueError if a text does not fit its class in `types=`, such as an enum.
+
+        Earlier releases check this only in a row with a missing value or an unusual number. Other rows must keep
+        reaching the function.
+        """
+        has_nulls = not self._stripped_nulls.isdisjoint(map(str.strip, chain.from_iterable(cells)))
+        numbers = [column for column, parser in zip(columns, self.parsers, strict=True) if parser.number_class]
+        if all(map(all, cells)) and not has_nulls and all(column.cls for column in numbers):
+            return
+        for index in self._checked_texts:
+            texts = list(dict.fromkeys(columns[index].values))
+            if msgspec.to_builtins(list(map(self.parsers[index].parse_cell, texts))) != texts:
+                raise ValueError("the class changes a text")
+
+
+class ColumnParser:
+    """Converts the cells of one column.
+
+    Attributes:
+        parse_cell: The column's `CellParser.parse`.
+        nulls: The cells that are missing values if they have no quotes.
+        depends_on_quotes: Whether one of those is a value if it has quotes.
+        number_class: The class to which msgspec converts a column of numbers or booleans, if it can.
+        is_checked_text: Whether the cells stay text, for which `types=` has a class other than `str`.
+    """
+
+    def __init__(self, name: str, field: Field, options: ReadOptions, spellings: Callable[[], Spellings]) -> None:
+        self._options = options
+        self._spellings = spellings
+        self._kind = kind_of(field.type)
+        self._cls = cls = options.types.get(name)
+        self._stays_text = field.type in (None, "string")
+        parser = CellParser(name, field, cls, options.decimal, options.date_format, options.nulls, spellings)
+        self.parse_cell = parser.parse
+        self.is_checked_text = self._stays_text and cls not in (None, str)
+        self.nulls = set(options.nulls)
+        if field.is_nullable or not is_text_field(field):
+            self.nulls.add("")
+        self.depends_on_quotes = is_text_field(field) or any(null != null.strip() for null in self.nulls)
+        classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if options.decimal != "," else {})}
+        number_class = classes.get(self._kind)
+        self.number_class = number_class if cls in (None, number_class) else None
+        self._shortcut = self._choose_shortcut(field)
+
+    def find_filled(self, cells: Sequence[str]) -> Sequence[object] | None:
+        """Return a value for each cell that is false if it is one of `nulls`, or None if no cell is."""
+        nulls = self.nulls
+        if self._options.nulls:
+            return None if nulls.isdisjoint(cells) else [cell not in nulls for cell in cells]
+        return cells if nulls and not all(cells) else None
+
+    def parse_with_gaps(self, cells: Sequence[str], is_filled: Sequence[object]) -> Column:
+        next_value = iter(self.parse_filled(list(compress(cells, is_filled))).values).__next__
+        missing = self.parse_cell(None)
+        return Column([next_value() if flag else missing for flag in is_filled])
+
+    def parse_filled(self, cells: Sequence[str]) -> Column:
+        if self._stays_text or not cells:
+            return Column(cells, str)
+        has_padded_nulls = self._options.nulls and not self.nulls.isdisjoint(map(str.strip, cells))
+        if self._shortcut and not has_padded_nulls:
+            with suppress(ValueError):
+                if column := self._shortcut(cells):
+                    return self._with_class(column)
+        if self._kind in ("", "json"):  # rows must not share a list or dict
+            return Column(list(map(self.parse_cell, cells)))
+        # One invalid cell wastes the others' work. Among numbers or dates it is usually a word, so words go first.
+        different = sorted(dict.fromkeys(cells), key=lambda cell: cell[-1:].isdigit())
+        values = {cell: self.parse_cell(cell) for cell in different}
+        return Column(list(map(values.__getitem__, cells)))
+
+    def _with_class(self, column: Column) -> Column:
+        if self._cls in (None, column.cls):
+            return column
+        return Column(_convert_all(column.values, self._cls, strict=True))
+
+    def _choose_shortcut(self, field: Field) -> Callable[[Sequence[str]], Column | None] | None:
+        """Return a function for the usual spellings. For any others, it returns None or raises ValueError."""
+        if self.number_class:
+            return self._parse_numbers
+        if self._kind in ("", "json"):
+            has_converted_items = {"bool", *TIME_KINDS} & set(map(kind_of, scalars_in(field.type)))
+            return None if has_converted_items else _parse_json
+        shortcuts = {"time64": _parse_times, "uuid": _strip_texts}
+        if self._options.date_format is None:
+            shortcuts |= {"date32": _check_dates, "timestamp": _parse_timestamps}
+        return shortcuts.get(self._kind)
+
+    def _parse_numbers(self, cells: Sequence[str]) -> Column | None:
+        cls, text = self.number_class, "\n".join(cells)
+        assert cls is not None, "the column has numbers"
+        if text.encode().translate(None, _HARMLESS[cls]) and _MISREAD[cls].search(text):
+            return None
+        if "." in text and _THREE_DECIMALS.search(text) and self._has_thousands_dot(text):
+            return None
+        return Column(_convert_all(cells, cls, strict=False), cls)
+
+    def _has_thousands_dot(self, text: str) -> bool:
+        """Whether the cells, one on each line, have a dot that may not be a decimal point."""
+        if self._options.decimal or not AMBIGUOUS_NUMBER.search(text):
+            return False
+        return self._spellings().decimal_separator(self._kind) != "."
+
+
+def _convert_all(values: Sequence[Any], cls: Any, *, strict: bool) -> list[Any]:
+    converted: list[Any] = msgspec.convert(values, GenericAlias(list, cls), strict=strict)
+    return converted
+
+
+def _strip_texts(cells: Sequence[str]) -> Column | None:
+    texts = list(map(str.strip, cells))
+    return Column(texts, str) if all(texts) else None
+
+
+def _parse_json(cells: Sequence[str]) -> Column | None:
+    values = list(map(decode_exactly, cells))
+    has_decimals = msgspec.json.encode(values) != encode_exactly(values)
+    return None if has_decimals else Column(values)
+
+
+def _check_dates(cells: Sequence[str]) -> Column | None:
+    return _checked_moments(cells) if _shapes_of(cells) == {_DATE_SHAPE} else None
+
+
+def _parse_timestamps(cells: Sequence[str]) -> Column | None:
+    shapes = _shapes_of(cells)
+    if all(map(_RFC_3339_SHAPE.fullmatch, shapes)):
+        return _checked_moments(cells)
+    if any(map(_RFC_3339_SHAPE.fullmatch, shapes)) or not all(map(_ISO_SHAPE.fullmatch, shapes)):
+        return None
+    if re.search("[T ]24", "".join(cells)):  # Python 3.14 takes this hour for the next day, and `CellParser` does not
+        return None
+    return Column(list(map(datetime.fromisoformat, cells)))
+
+
+def _parse_times(cells: Sequence[str]) -> Column | None:
+    if not all(map(_TIME_SHAPE.fullmatch, _shapes_of(cells))):
+        return None
+    return Column(list(map(time.fromisoformat, cells)))
+
+
+def _checked_moments(cells: Sequence[str]) -> Column:
+    """Raise ValueError if a day or time does not exist. The cells stay text, so that a zone keeps its spelling."""
+    deque(map(datetime.fromisoformat, cells), maxlen=0)
+    return Column(cells, str)
+
+
+def _shapes_of(cells: Sequence[str]) -> set[bytes]:
+    """Raises ValueError if a cell has several lines, or nanoseconds."""
+    text = "\n".join(cells)
+    masked = text.encode().translate(_DIGITS_AS_ZEROS)
+    shapes = masked.split(b"\n")
+    if len(shapes) != len(cells) or b".0000000" in masked and NANOSECONDS.search(text):
+        raise ValueError
+    return set(shapes)
