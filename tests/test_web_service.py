@@ -58,7 +58,10 @@ def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
 @pytest.mark.timeout(1800)  # the check makes over a thousand runs
 @pytest.mark.parametrize(
     ("command", "summary"),
-    [("simulate", "real: main: sent 40  delivered 40"), ("check", "0 errors, 0 questions. Checked 6 of 6 functions.")],
+    [
+        ("simulate", "real: main: sent 40  delivered 40"),
+        ("check", "0 errors, 0 questions, 4 accepted. Checked 6 of 6 functions."),
+    ],
 )
 def test_command_for_ci_passes(command, summary, running, tmp_path):
     process = start(command_with(f"palm {command}"), tmp_path, running)
