@@ -126,6 +126,38 @@ def test_wide_table_job_continues_with_the_same_chunks(job: Job, source: dict) -
     assert job.select("id, chunk") == job.select("id, chunk", "expected")
 
 
+@pytest.mark.long
+def test_job_with_select_continues_with_the_same_chunks(job: Job, release: str) -> None:
+    """The size of the selected columns decides where a chunk ends."""
+    if release == RELEASES[7]:
+        pytest.skip("release 0.8.0 lacks the option")
+    job.options.update(function="table", source={"select": [*(f"text{number}" for number in range(10)), "id"]})
+    job.add_file(range(ROWS), text_columns=20)
+    job.finish("old", name="uninterrupted", out="expected")
+    job.upgrade_halfway()
+    assert job.select("id, chunk") == job.select("id, chunk", "expected")
+
+
+def test_successor_that_the_release_began_continues(job: Job, release: str) -> None:
+    if release == RELEASES[7]:
+        pytest.skip("release 0.8.0 lacks the option")
+    earlier = {"name": "earlier", "source": {"incremental": True}}
+    job.options.update(
+        source={"incremental": True, "continues": "earlier", "select": ["id"]}, sink={"partition_by": "day"}
+    )
+    job.add_file(range(ROWS, ROWS + 10))
+    job.finish("old", **earlier, out="before")
+    job.add_file(range(ROWS), text_columns=1)
+    job.upgrade_halfway()
+
+    job.add_file(range(ROWS + 10, ROWS + 20))
+    job.finish("new", **earlier, out="before")
+    job.finish("old")
+    job.add_file(range(ROWS + 20, ROWS + 30))
+    job.finish("new", name="third", source={"incremental": True, "continues": "job"})
+    assert sorted(job.select("id", "before") + job.select("id")) == [(id,) for id in range(ROWS + 30)]
+
+
 def test_job_of_the_release_is_continued_and_the_release_then_refuses_both(job: Job, release, direct: bool) -> None:
     """The new job has sent nothing at first, and the release would ordinarily create such a job again."""
     if release != RELEASES[7]:
