@@ -43,6 +43,10 @@ class Shop(palm.RegisteredServer):
     def sell(self, id: int) -> dict:
         return {"id": id}
 
+    @palm.function(at_most_once=True)
+    def sell_once(self, id: int) -> dict:
+        return {"id": id}
+
 class Counter(palm.KeyedServer):
     def key(self, id: int) -> int:
         return 0
@@ -122,9 +126,23 @@ def test_worker_continues_after_it_loses_its_connection_in_a_heartbeat(script, u
         worker = real.serve("--name", "shop", "--journal", link.url, script=f"{script}:Shop")
         with palm.Client(real.endpoint, journal=url) as client:
             client.enqueue("shop.sell", 1).result(60)
-            link.marker = b'{"sell": null}'  # the functions that it can claim
+            link.marker = b'"sell": null'  # the functions that it can claim
             worker.wait_for("ended the stalled PostgreSQL session")
             assert client.enqueue("shop.sell", 2).result(30) == b'{"id":2}'
+
+
+@pytest.mark.long
+def test_task_is_taken_over_from_a_worker_that_stalls_while_it_holds_the_row(script, pgpool_url) -> None:
+    """The claim of an at-most-once task does not share a pipeline with its commit."""
+    with closing(StallingLink(pgpool_url, b"SET state = 'running'", is_lost=False)) as link, cluster() as real:
+        with palm.Client(real.endpoint, journal=pgpool_url) as client:
+            task = client.enqueue("shop.sell_once", 1)
+            frozen = real.serve("--name", "shop", "--journal", link.url, script=f"{script}:Shop")
+            assert link.has_stalled.wait(60)
+            frozen.process.kill()
+            successor = real.serve("--name", "shop", "--journal", pgpool_url, script=f"{script}:Shop")
+            assert task.result(60) == b'{"id":1}'
+        assert "which locked the tasks of a dead worker" in successor.output
 
 
 def test_simulated_job_is_taken_over_from_an_owner_that_stops_in_a_transaction(monkeypatch) -> None:
