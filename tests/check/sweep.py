@@ -19,15 +19,17 @@ parser.add_argument("runs", type=int)
 parser.add_argument("--setup")
 for option in ("--before", "--call"):
     parser.add_argument(option, nargs=2, action="append", default=[])
+parser.add_argument("--only-required", action="store_true")
 args = parser.parse_args()
 program, guard = program_of("server.py", ()), Guard()
 trials = Trials(load_subject(program, args.setup, guard), guard, float("inf"), args.runs)
-checker = Checker(trials)
+checker = Checker(trials, only_required=args.only_required)
 
 
 def show(report):
     failing = [function for error in report.errors for function in error.workload.functions]
     line = {"runs": report.runs, "errors": failing, "checked": report.checked, "not_checked": report.not_checked}
+    line["runs_left"] = report.runs_left
     print(json.dumps(line), file=sys.__stdout__, flush=True)
     if failing:
         sys.exit()

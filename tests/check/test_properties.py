@@ -110,6 +110,33 @@ def test_unreached_write_in_a_library_is_a_note_once_the_function_has_written(ch
     assert [line["code"] for line in report["notes"]["redeem"]] == ["self._spend(code)"]
 
 
+TWO_STEPS = """
+import palm
+
+class Lockers(palm.RegisteredServer):
+    @palm.rpc
+    def rent(self, locker: str) -> None:
+        self.store.put_if_absent(locker, b"rented")
+
+    @palm.rpc
+    def fill(self, locker: str) -> None:
+        if self.store.get(locker) is None:
+            raise LookupError(locker)
+        self.store.put(f"{locker}/top", b"hat")
+        self.store.put(f"{locker}/middle", b"coat")
+        self.store.put(f"{locker}/bottom", b"boots")
+"""
+
+
+def test_estimate_covers_the_remaining_runs_at_every_budget(sweep, tmp_path):
+    (tmp_path / "server.py").write_text(TWO_STEPS)
+    *smaller, last = sweep(ENOUGH_RUNS, "--only-required")
+    assert (last["checked"], last["errors"]) == (["rent", "fill"], [])
+    for report in smaller:
+        # The budget's margin covers a quarter more runs, such as those that settle a suspicion.
+        assert 1.25 * (report["runs"] + report["runs_left"]) >= last["runs"] or not report["not_checked"], report
+
+
 OLD_FINDER = """
 import sys
 from contextlib import suppress

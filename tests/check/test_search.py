@@ -1,4 +1,4 @@
-"""An exception hides no other race, saved calls are steered, and the estimate of the remaining runs is enough."""
+"""An exception hides no other race, and saved calls are sampled and steered."""
 
 import pytest
 

@@ -46,7 +46,7 @@ REQUIRED_FAULT_PRIORITY = 0.3
 """The faults below this priority are a crash after each write and before each commit, a redelivery, and a pause, a
 refusal and a lost reply at each write. Most of the others repeat one of these at the neighbouring step.
 """
-MARGIN_FOR_RUNS_LEFT, MARGIN_FOR_TIME = 2, 1.25
+MARGIN_FOR_RUNS_LEFT, MARGIN_FOR_TIME = 1.5, 1.25
 """The runs that are left reveal further ones and have longer states, and the next check may get a slower CPU."""
 RESERVED_RUNS = 12
 """An optional run does not start with fewer runs left, which it would need to settle a suspicion."""

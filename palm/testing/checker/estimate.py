@@ -17,7 +17,7 @@ USUAL_OPERATIONS = 4
 """The size of a function that has not been seen to write, and may do more in another state."""
 PROBES_PER_FUNCTION = 4
 RACES_WITH_ITSELF = 3
-CASES_PER_FUNCTION = 3
+CASES_PER_FUNCTION = 2
 """How many paths through a function the states usually reveal."""
 
 
