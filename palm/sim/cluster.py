@@ -40,6 +40,7 @@ from palm.sim.recorder import ClientInstrument, Recorder, ServerInstrument
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.observed import ObservedEtcd
 from palm.sim.registry.server import PASSWORD, USER, RegistryServer
+from palm.sim.repeats import RepeatInstrument, Repeats
 from palm.sim.storage import Disk, SimStorage
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.unwinding import disable_finalizers
@@ -201,6 +202,8 @@ class Cluster:
         """A callback that receives the `ProcessContext` of each new server process, before any of the user's server
         functions run.
         """
+        self.repeats: Repeats | None = None
+        """Counts the messages that run more than once, if it is set before the servers are added."""
         self.start_dispatcher = start_dispatcher
         """A callback that starts running background tasks in a server process, as `palm run --journal` does. The
         callback is not called until a background task or a task schedule has been added. Simulations without tasks
@@ -300,7 +303,10 @@ class Cluster:
             host.crash()
             return
         peer = host.transport.peer
-        instrument = ServerInstrument(self.recorder, spec.name, instance.name, peer)
+        if self.repeats is None:
+            instrument = ServerInstrument(self.recorder, spec.name, instance.name, peer)
+        else:
+            instrument = RepeatInstrument(self.recorder, spec.name, instance.name, peer, self.repeats.add)
         context = instance.context = ProcessContext(
             spec.name, partial(self._nested_world, host, spec.name), instrument.marks
         )

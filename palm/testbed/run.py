@@ -27,6 +27,7 @@ from palm.testbed.capabilities import ignored_settings, unsupported_parts
 from palm.testbed.config import RunSettings
 from palm.testbed.environment import JOURNAL, throwaway_database, variables_of
 from palm.testbed.etcd import RealEtcd, local_etcd
+from palm.testbed.executions import count_repeats
 from palm.testbed.instances import InstanceSlot
 from palm.testbed.isolated import call_isolated, prepare_database
 from palm.testbed.scale import expand_chaos, scaled
@@ -55,6 +56,8 @@ class RealResult:
     ledger: Ledger
     history: History
     wall_s: float
+    repeated: int = 0
+    """The number of messages that ran more than once."""
 
 
 def run_real(
@@ -98,6 +101,7 @@ def run_real(
             RealTestbed, scaled_scenario, settings, variables, Path(folder), command, make_etcd, record
         )
         testbed, history = asyncio.run(_run(scaled_scenario, make_testbed))
+        repeated = count_repeats(Path(folder))
         if variables or scenario.modules:
             checks = tuple(call_isolated(settings, variables, evaluate_checks, history))
         else:
@@ -111,6 +115,7 @@ def run_real(
         refused=tuple(testbed.refused),
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
+        repeated=repeated,
         wall_s=time.perf_counter() - begin,
     )
 

@@ -26,11 +26,12 @@ from palm.server.dispatching import start_dispatcher
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.leaks import held_by_instance, open_jobs
-from palm.sim.recorder import ServerInstrument
+from palm.sim.repeats import RepeatInstrument
 from palm.testbed.agent import Agent
 from palm.testbed.child import Settings, load_code, start_child
 from palm.testbed.disk import FAILED_COMMITS, CountedDisk
 from palm.testbed.environment import JOURNAL
+from palm.testbed.executions import ExecutionLog
 from palm.testbed.host import CallPadding
 from palm.testbed.mark_faults import MarkFaults
 from palm.testbed.program import Program
@@ -72,7 +73,10 @@ class ServerProcess:
         self._arm_mark_faults()
         storage = self._open_disk() if block.memory == "durable" else None
         host = agent.host(Peer(config.peers[0]), port=0 if block.port is None else block.port + config.index)
-        instrument = agent.with_recorder(ServerInstrument(agent.outbox, config.server, config.name, config.peers[0]))
+        log = ExecutionLog(config.folder)
+        instrument = agent.with_recorder(
+            RepeatInstrument(agent.outbox, config.server, config.name, config.peers[0], log.add)
+        )
         context = self._context = ProcessContext(
             config.server, self._nested_world, instrument.marks, journal=self._journal
         )

@@ -51,7 +51,8 @@ def test_json_prints_one_object_per_seed(small: Path, capsys: pytest.CaptureFixt
     assert len({report["trace_hash"] for report in reports}) == 3
     for report in reports:
         assert list(report) == [
-            "scenario", "seed", "verdict", "checks", "trace_hash", "events", "simulated_s", "wall_s", "ledger", "waits"
+            "scenario", "seed", "verdict", "checks", "trace_hash", "events", "simulated_s", "wall_s", "ledger", "waits",
+            "repeated",
         ]  # fmt: skip
         assert report["verdict"] == "holds" and report["ledger"]["delivered"] == 200
         assert all(list(check) == ["check", "verdict", "why"] for check in report["checks"])

@@ -207,8 +207,14 @@ REAL_RUN_TAKES_ENV = Difference(
     "0.9.0 refused it, so an ordinary service could only be simulated.",
     ("tests/scenario/test_services.py::test_real_run_lists_the_simulator_only_features",),
 )
+REPORT_COUNTS_REPEATS = Difference(
+    "a scenario's JSON has the further key `repeated`",
+    "0.9.0 reported only that each message was delivered once, even if most had run twice.",
+    ("tests/cli/test_simulate.py::test_json_prints_one_object_per_seed",),
+)
 
 ACCEPTED = (
+    REPORT_COUNTS_REPEATS,
     REAL_RUN_TAKES_ENV,
     EMPTY_FLOATS_STAY_FLOATS,
     LARGE_DIRECT_TABLES,

@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping, Sequence
 
 from palm.cli.output import print_text
 from palm.errors import ScenarioError
+from palm.sim.repeats import describe_repeats
 
 if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
+    from palm.scenario.run.simulation import Result
     from palm.scenario.scenario import Scenario
     from palm.testbed.compare import Measurement
     from palm.testbed.etcd import RealEtcd
@@ -81,7 +83,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     checks = checks_side_by_side(sim.checks, real.checks) if not real.unsupported else []
     pairs = list(measurements(scaled_scenario, sim.history, real.history)) if not real.unsupported else []
     if args.json:
-        print(json.dumps(_comparison_as_json(real, sim.verdict.value, checks, pairs)), flush=True)
+        print(json.dumps(_comparison_as_json(real, sim, checks, pairs)), flush=True)
         return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
     print_text(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_option(args.scale)}")
     print_text(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
@@ -101,6 +103,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
         simulated, measured = _format_measurement(pair.sim, pair.unit), _format_measurement(pair.real, pair.unit)
         print_text(f"{pair.name:<{width}}  {simulated:>12}  {measured:>12}  {relative_error}")
     _show_omissions(real)
+    print_text(f"repeats {describe_repeats(sim.repeated)} in the simulator, and {real.repeated} on real processes")
     print_text(f"time    simulated in {sim.wall_s:.1f} s, real in {real.wall_s:.1f} s")
     return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
 
@@ -113,6 +116,7 @@ def _show(result: RealResult, path: str, scale: float) -> None:
     _show_omissions(result)
     if result.unsupported:
         return
+    print_text(f"repeats {describe_repeats(result.repeated)}")
     print_text(f"ledger  {result.ledger}")
     print_text(
         f"time    {result.history.end_ns / 1e9:.3f} s on real processes, {result.wall_s:.2f} s including startup"
@@ -145,18 +149,20 @@ def _as_json(result: RealResult) -> dict[str, Any]:
         "refused": list(result.refused),
         "wall_s": round(result.wall_s, 3),
         "ledger": result.ledger._asdict(),
+        "repeated": result.repeated,
     }
 
 
 def _comparison_as_json(
-    real: RealResult, sim: str, checks: Sequence[Any], pairs: Sequence[Measurement]
+    real: RealResult, sim: Result, checks: Sequence[Any], pairs: Sequence[Measurement]
 ) -> dict[str, Any]:
     return {
         **_as_json(real),
         "simulated": {
-            "verdict": sim,
+            "verdict": sim.verdict.value,
             "checks": {check: sim_check.verdict.value for check, sim_check, _ in checks},
             "verdicts": [sim_check.verdict.value for _, sim_check, _ in checks],
+            "repeated": sim.repeated,
         },
         "figures": [
             {"what": pair.name, "unit": pair.unit, "sim": pair.sim, "real": pair.real, "off": pair.relative_error}

@@ -13,6 +13,7 @@ from palm.cli.simulate.shrink import save_random_faults, shrink_failure, shrink_
 from palm.cli.simulate.verdict import as_json, print_result
 from palm.lab.sweep import SweepOutcome, SweepTask, sweep
 from palm.scenario.checks.coverage import Coverage
+from palm.sim.repeats import describe_repeats
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -38,11 +39,13 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
     count: Counter[int] = Counter()
     failures: list[SweepOutcome] = []
     coverage, simulated_s, started_at = Coverage(), 0.0, time.monotonic()
+    repeated = 0
     runs = sweep(tasks, jobs)
     for outcome in _with_progress(runs, len(tasks), count, quiet=json_output):
         count[outcome.exit_code] += 1
         if outcome.result is not None:
             simulated_s += outcome.result.simulated_s
+            repeated += outcome.result.repeated
             coverage.add(outcome.task.path, outcome.combinations)
         if json_output:
             print(json.dumps(_json_of(outcome)), flush=True)
@@ -53,7 +56,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
                 break
     to_shrink = next((failure for failure in failures if failure.exit_code != 2), None) if shrink_s else None
     if not json_output:
-        _show(tasks, failures, to_shrink, count, coverage, simulated_s, time.monotonic() - started_at, jobs)
+        _show(tasks, failures, to_shrink, count, coverage, repeated, simulated_s, time.monotonic() - started_at, jobs)
     if to_shrink is not None and to_shrink.result is not None:
         shrink_failure(to_shrink.task.path, to_shrink.result, jobs=jobs, seconds=shrink_s, json_output=json_output)
     elif to_shrink is not None:
@@ -114,6 +117,7 @@ def _show(
     to_shrink: SweepOutcome | None,
     count: Counter[int],
     coverage: Coverage,
+    repeated: int,
     simulated_s: float,
     wall_s: float,
     jobs: int,
@@ -135,6 +139,8 @@ def _show(
         f"{wall_s:.1f} s with {jobs} process{'es' if jobs > 1 else ''}"
     )
     print_text(f"coverage  {coverage}")
+    if repeated:
+        print_text(f"repeats   {describe_repeats(repeated)}, in all runs together")
 
 
 def _tally(count: Counter[int]) -> str:

@@ -9,6 +9,7 @@ from palm.cli.output import print_text
 from palm.core.text.printable import printable_lines
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.run.simulation import Result
+from palm.sim.repeats import describe_repeats
 
 _LABELS = {"holds": "ok", "broken": "BROKEN", "inconclusive": "unclear"}
 _COLOURS = {"holds": "32", "broken": "31;1", "inconclusive": "33"}
@@ -26,6 +27,7 @@ def as_json(result: Result) -> dict[str, Any]:
         "wall_s": round(result.wall_s, 3),
         "ledger": result.ledger._asdict(),
         "waits": list(result.unfinished),
+        "repeated": result.repeated,
     }
 
 
@@ -38,6 +40,7 @@ def print_result(result: Result, path: str) -> None:
     for line in result.unfinished:
         print_text(f"waits   {line}")
     speed = result.simulated_s / result.wall_s if result.wall_s else 0.0
+    print(f"repeats {describe_repeats(result.repeated)}")
     print(f"ledger  {result.ledger}")
     print(
         f"time    {result.simulated_s:.3f} s simulated in {result.wall_s:.2f} s ({speed:.0f} x), "

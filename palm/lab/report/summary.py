@@ -19,6 +19,7 @@ from palm.scenario.script import Step
 from palm.scenario.units import format_seconds
 from palm.sim.history import ENDS, EntryKind, History, Interval
 from palm.sim.network import Ends
+from palm.sim.repeats import describe_repeats
 
 MAX_UNPLANNED_EVENTS = 40
 """The maximum number of unplanned events, such as crashes or expired leases, that the report's summary lists
@@ -51,6 +52,8 @@ def summarize(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[S
         *_unplanned_events(scenario, history, frame_log),
         *_jobs(scenario, history),
     ]
+    if result.repeated:
+        middle.append(Sentence(history.end_ns, f"{describe_repeats(result.repeated)}."))
     return [_describe_setup(scenario), *sorted(middle, key=lambda line: line.at), *_verdicts(result)]
 
 
