@@ -17,6 +17,9 @@ from typing import NamedTuple
 
 from palm.sim.user_code.user_files import is_user_file
 
+unloaded_files: set[str] = set()
+"""The files of the modules that this process has imported successfully, and then unloaded."""
+
 
 class Module(NamedTuple):
     """A module's dotted name, its source file, and the entry of `sys.path` from which it can be imported."""
@@ -75,7 +78,9 @@ def add_to_path(modules: Collection[Module]) -> list[str]:
 
 def unload(modules: Collection[Module]) -> dict[str, ModuleType]:
     """Remove the modules that `loaded_with` selects from `sys.modules`, and return them."""
-    return {name: sys.modules.pop(name) for name in loaded_with(modules)}
+    unloaded = {name: sys.modules.pop(name) for name in loaded_with(modules)}
+    unloaded_files.update(map(_file_of, unloaded.values()))
+    return unloaded
 
 
 def loaded_with(modules: Collection[Module]) -> list[str]:
@@ -85,12 +90,16 @@ def loaded_with(modules: Collection[Module]) -> list[str]:
     packages = {_package_of(module.name) for module in modules}
     roots = {module.root for module in modules}
     for name, loaded in list(sys.modules.items()):
-        file = getattr(loaded, "__dict__", {}).get("__file__") or ""
+        file = _file_of(loaded)
         is_neighbour = any(file.startswith(f"{root}{os.sep}{_package_of(name)}") for root in roots)
         if is_neighbour and is_user_file(file):
             packages.add(_package_of(name))
     packages -= {"palm", "__main__", *sys.stdlib_module_names}
     return [name for name in sys.modules if _package_of(name) in packages]
+
+
+def _file_of(module: ModuleType) -> str:
+    return getattr(module, "__dict__", {}).get("__file__") or ""  # a lazy module would import on `getattr`
 
 
 def _package_of(name: str) -> str:

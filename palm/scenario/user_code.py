@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from importlib import import_module
+from traceback import extract_tb
 from typing import Any
 
 from palm.errors import ScenarioError
-from palm.scenario.modules import Module, loaded_with
+from palm.scenario.modules import Module, loaded_with, unloaded_files
 from palm.scenario.sources import CodeRef
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.server_files import as_script, load_class, load_function
@@ -39,10 +40,21 @@ def import_from(module: Module, name: str) -> Callable[..., object]:
         with as_script(module.file):
             found: Callable[..., object] | None = getattr(import_module(module.name), name, None)
     except (Exception, SystemExit) as error:  # whatever a user's module raises is shown as one error
-        raise ScenarioError(f"module {module.name!r} does not import: {describe_error(error)}") from error
+        raise ScenarioError(f"module {module.name!r} does not import: {describe_error(error)}{_hint(error)}") from error
     if not callable(found):
         raise ScenarioError(f"module {module.name!r} does not define a class, function or application named {name}")
     return found
+
+
+def _hint(error: BaseException) -> str:
+    """Explain the failure of a module that worked before, such as one that registers a global metric or table."""
+    files = [frame.filename for frame in extract_tb(error.__traceback__) if frame.name == "<module>"]
+    if not files or files[-1] not in unloaded_files:
+        return ""
+    return (
+        "; each run imports the package again. If it can be imported only once, install it, and name no modules in the "
+        "scenario, but a file in another directory that imports from them"
+    )
 
 
 def _import_in_sandbox(module: Module, name: str, seed: int) -> Callable[..., object]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 from hypothesis import example, given, settings
@@ -15,6 +17,7 @@ from palm.lab.shrink.candidates import Target
 from palm.lab.shrink.saving import write_found
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.document import quote, to_flow_style
+from palm.scenario.modules import find_module, importable
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
@@ -126,3 +129,20 @@ def test_shrunk_file_finds_a_package_that_is_next_to_the_original(tmp_path):
     write_package(tmp_path / "scenarios/theme")
     found = write_found(SCENARIO, write_scenario(tmp_path / "scenarios/theme"), 1, Target("custom", ""), "", "0")
     assert len(answers(found)) == 4
+
+
+def test_package_that_imports_only_once_gets_advice_that_works(tmp_path, monkeypatch):
+    write_package(tmp_path / "src")
+    monkeypatch.setitem(sys.modules, "metrics", metrics := ModuleType("metrics"))
+    with (tmp_path / "src/kiosk/state.py").open("a") as state:
+        state.write("import metrics\nassert not hasattr(metrics, 'calls')\nmetrics.calls = 0\n")
+    answers(file := write_scenario(tmp_path / "tests"))
+    with pytest.raises(ScenarioError, match="a file in another directory"):
+        answers(file)
+    del metrics.calls
+    (tmp_path / "tests/parts.py").write_text("from kiosk import Kiosk\n" + PACKAGE["fixtures.py"])
+    file.write_text(re.sub(r"kiosk\.\w+:", "parts.py:", SCENARIO).replace("[one, two]", "[one]"))
+    with importable([find_module("kiosk", str(file))]):  # as if it were installed
+        for _ in range(2):
+            assert len(answers(file)) == 4
+            sys.modules["kiosk.state"].starts.clear()
