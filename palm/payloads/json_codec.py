@@ -12,15 +12,16 @@ import math
 import os
 import re
 from base64 import b64encode
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, Callable, get_origin, get_type_hints
+from typing import Any, Callable, TypedDict, get_origin, get_type_hints
 
 import msgspec
 import msgspec.inspect
 
 from palm.payloads import marks
+from palm.payloads.flat_types import TIME_CLASSES, compile_checks, dataclass_fields, flat_type
 from palm.payloads.json_times import NEEDS_TRUNCATION, truncate_times
 from palm.payloads.numpy_codec import holds_array
 from palm.payloads.pydantic.codec import is_model, model_encoder, wants_pydantic
@@ -135,50 +136,57 @@ def _is_recursive(kind: Any) -> bool:
 
 
 _FLAT_ENCODER = """
-def encode(row):
-    if type(row) is hint:
+def generated(record):
+    if type(record) is hint:
         try:
-            {assignments}
+            {extractions}
             if {checks}:
-                return write(Row({arguments}))
+                return write(Row({values}))
         except (AttributeError, ValueError):
             pass
-    return encode_any(row)
+    return encode_any(record)
 """
 
 
 def _flat_encoder(hint: Any, encode_any: Callable[[Any], bytes]) -> Callable[[Any], bytes] | None:
-    """Return a fast encoder for a dataclass that has only plain scalar fields and no `__post_init__`.
+    """Return a fast encoder for a flat dataclass.
 
-    A value whose fields have exactly the hinted types is valid, so it need not be decoded again. Any other value goes
-    to `encode_any`. The encoder is generated, as a dataclass's own methods are, because a loop takes twice as long.
+    A value whose fields pass their checks is valid, so it need not be decoded again. Any other goes to `encode_any`.
     """
-    if not (isinstance(hint, type) and is_dataclass(hint)) or hasattr(hint, "__post_init__"):
+    flat_fields = dataclass_fields(hint)
+    if not flat_fields:
         return None
-    names = _field_names(hint)
-    hints = get_type_hints(hint, include_extras=True)
-    if not names:
-        return None
-    variables = []
-    assignments = []
-    checks = []
-    for index, name in enumerate(names):
-        if hints[name] not in (bool, int, float, str) or name.startswith("_"):
-            return None
-        variable = f"field_{index}"  # the field's own name could hide one that the template uses
-        variables.append(variable)
-        assignments.append(f"{variable} = row.{name}")
-        checks.append(f"type({variable}) is {hints[name].__name__}")
-        if hints[name] is float:
-            checks.append(f"isfinite({variable})")
-    source = _FLAT_ENCODER.format(
-        assignments="; ".join(assignments), checks=" and ".join(checks), arguments=", ".join(variables)
-    )
-    scope: dict[str, Any] = {"hint": hint, "write": _write_plain, "isfinite": math.isfinite, "encode_any": encode_any}
-    scope["Row"] = msgspec.defstruct("Row", names, gc=False)
-    exec(source, scope)
-    encode: Callable[[Any], bytes] = scope["encode"]
+    row_class = msgspec.defstruct("Row", list(flat_fields), gc=False)
+    scope = {"hint": hint, "write": _write_plain, "encode_any": encode_any, "Row": row_class}
+    encode: Callable[[Any], bytes] = compile_checks(_FLAT_ENCODER, flat_fields, scope)
     return encode
+
+
+def object_decoder(hints: Mapping[str, Any], required: Collection[str]) -> Callable[[bytes], Any] | None:
+    """Return a function that decodes all members of a JSON object at once, if their hints run no user code.
+
+    It returns a dict in the payload's order, or None if each member needs its own codec, if only to word an error.
+    """
+    types = [flat_type(hint) for hint in hints.values() if hint not in (Any, dict, list)]
+    if None in types or any(name.startswith("_") for name in hints):
+        return None
+    has_times = any(found and found.scalar_class in TIME_CLASSES for found in types)
+    # Only a TypedDict keeps the order of the keys, and only a Struct refuses unknown ones.
+    read = msgspec.json.Decoder(TypedDict("Members", dict(hints), total=False)).decode  # type: ignore[operator]  # made at run time
+    keys: list[Any] = [(name, msgspec.Raw) if name in required else (name, msgspec.Raw, None) for name in hints]
+    keys_class = msgspec.defstruct("Keys", keys, kw_only=True, forbid_unknown_fields=True, gc=False)
+    check_keys = msgspec.json.Decoder(keys_class).decode
+
+    def decode(payload: bytes) -> Any:
+        if marks.TAB in payload or has_times and NEEDS_TRUNCATION.search(payload):
+            return None
+        try:
+            check_keys(payload)
+            return read(payload)
+        except _DECODE_ERRORS:
+            return None
+
+    return decode
 
 
 def encode_marked(value: Any, role: Role = "argument") -> bytes:

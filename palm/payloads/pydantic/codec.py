@@ -21,10 +21,12 @@ from typing import Annotated, Any, get_origin
 import msgspec
 
 from palm.payloads import marks
+from palm.payloads.flat_types import compile_checks, flat_fields
 from palm.payloads.pydantic.defaults import Defaults
 from palm.payloads.pydantic.fields import (
     Position,
     add_marks,
+    fields_of,
     is_set,
     is_validated_again,
     positions,
@@ -47,6 +49,15 @@ _LIBRARIES = ("pydantic", "annotated_types")
 _NANOSECOND_KEY = re.compile(rb'\.[0-9]{7}[^",]{0,30}"\s*:')
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
 """Matches in a payload that has a number whose digits a float may not keep."""
+
+_FLAT_CHECK = """
+def generated(record):
+    try:
+        {extractions}
+    except KeyError:
+        return False
+    return {checks}
+"""
 
 
 def wants_pydantic(hint: Any, *, anywhere: bool = False) -> bool:
@@ -136,9 +147,27 @@ class _Codec:
             return None
         return KeyMarks(self._root_field, marks_validated=self._marks_validated)
 
+    @cached_property
+    def _has_exact_fields(self) -> Callable[[dict[str, Any]], bool] | None:
+        """The check for a model's `__dict__`, if its JSON has just its fields, and these are flat."""
+        model = self._finished_class
+        if self._key_marks is None or not self._key_marks.has_model(model):
+            return None
+        if len({field.written_as for field in fields_of(model)}) < len(model.model_fields):
+            return None
+        if self._traits.kinds & {"any", "json", "computed-field"}:
+            return None
+        if any(field.has_serializer for field in fields_of(model)) or model.__pydantic_decorators__.model_serializers:
+            return None
+        fields = flat_fields({name: info.annotation for name, info in model.model_fields.items()})
+        return compile_checks(_FLAT_CHECK, fields, {}, read="record[{!r}]") if fields else None
+
     def encode(self, value: Any) -> bytes:
         if type(value) is not self._finished_class:
             value = self._checked(value)
+        elif self._has_exact_fields is not None and self._has_exact_fields(value.__dict__):
+            assert self._key_marks is not None, "a flat model has no other marks"
+            return self._key_marks.add_to_flat(value, self._to_json(value))
         traits, raw = self._traits, self._to_json(value)
         if self._has_floats and raw.find(b"null") >= 0 and not self._has_only_finite_fields(value):
             check_finite(self._nan_serializer.to_python(value, mode="json", by_alias=True, warnings=False))

@@ -56,6 +56,10 @@ class KeyMarks:
             if field.validated_mark or not model.model_fields[field.name].is_required()
         }
         self._runs = {model: _runs_of(model, markable, marks_validated) for model in models}
+        self._keys = {
+            model: [(key, *field) for run in runs for key, field in zip(run.keys, run.fields, strict=True)]
+            for model, runs in self._runs.items()
+        }
         names = b"|".join(re.escape(msgspec.json.encode(name)[1:]) for name in sorted(markable)) or b"(?!)"
         self._key = re.compile(rb'("(?<=[,{]")(?:%b))([ \t]*:)' % names)
 
@@ -66,6 +70,18 @@ class KeyMarks:
         pieces, found = paired
         pieces[2::3] = [if_set if name in given else _UNSET for run, given in found for name, if_set in run.fields]
         return b"".join(pieces)
+
+    def has_model(self, model: Any) -> bool:
+        """Whether `add_to_flat` knows the keys of this class. With a quote in one, it could find another inside it."""
+        return model in self._keys and all(field.written_as.isidentifier() for field in fields_of(model))
+
+    def add_to_flat(self, model: Any, raw: bytes) -> bytes:
+        """Like `add`, for a model whose fields are flat and exact, so that its JSON has no keys but its own."""
+        for key, name, if_set in self._keys[type(model)]:
+            ending = if_set if name in model.__pydantic_fields_set__ else _UNSET
+            if ending != b":":
+                raw = raw.replace(key + b":", key + ending, 1)
+        return raw
 
     def restore_unset(self, value: Any, payload: bytes) -> bool:
         """Make the marked fields of a decoded value unset, or return False if that needs the general functions."""

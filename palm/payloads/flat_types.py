@@ -1,0 +1,229 @@
+"""The types whose values can be checked without a round trip through JSON, and decoded without running user code.
+
+Such a type is *flat*: a scalar, an enum, a literal, or a list of one of these, each with or without None. The codecs
+and the workers of direct jobs generate code from the checks here, as a dataclass generates its methods, because a loop
+over a record's fields takes twice as long. A value that fails its check may still be valid, so it goes through JSON.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+from palm.core.limits import MAX_JSON_RATIO
+
+JSON_CLASSES = (bool, int, float, str)
+TIME_CLASSES = (datetime, time, timedelta)
+"""The classes whose text may have nanoseconds."""
+
+
+class _Scalar(NamedTuple):
+    """Python expressions about a value `{0}` that has exactly the hinted class.
+
+    Attributes:
+        is_exact: Whether it would come back unchanged from JSON.
+        is_writable: Whether encoding it would succeed, and give fewer than `{max_chars}` characters.
+    """
+
+    is_exact: str = ""
+    is_writable: str = ""
+
+
+_SCALARS = {
+    bool: _Scalar(),
+    int: _Scalar(is_writable="{0}.bit_length() < 64"),
+    float: _Scalar("isfinite({0})"),
+    str: _Scalar(is_writable="len({0}) < {max_chars} and ({0}.isascii() or is_unicode({0}))"),
+    date: _Scalar(),
+    datetime: _Scalar("({0}.tzinfo is None or {0}.tzinfo is UTC or has_plain_offset({0}))"),
+    time: _Scalar("{0}.tzinfo is None"),
+    timedelta: _Scalar("-365 < {0}.days < 365"),  # pydantic writes a longer one in years
+    Decimal: _Scalar("{0}.is_finite()", "len(str({0})) < {max_chars}"),
+    UUID: _Scalar(),
+}
+
+MAX_CHECKED_ITEMS = 32
+"""For a longer list, such as an embedding, the round trip in C is as fast as a check in Python."""
+
+_VALUE_BYTES = 48
+"""More than a value without a length takes in JSON, with its punctuation."""
+
+
+class FlatType(NamedTuple):
+    """A flat type.
+
+    Attributes:
+        cls: The class of its values other than None.
+        item: The type of a list's items.
+        choices: The values of a literal.
+    """
+
+    hint: Any
+    cls: type
+    is_optional: bool
+    item: FlatType | None = None
+    choices: tuple[Any, ...] = ()
+
+    @property
+    def scalar_class(self) -> type:
+        return (self.item or self).cls
+
+
+Fields = dict[str, FlatType]
+
+
+def flat_type(hint: Any) -> FlatType | None:
+    """Return None if the hint is not flat."""
+    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    others = [member for member in members if member is not NoneType]
+    if len(others) != 1:
+        return None
+    [member] = others
+    is_optional = len(members) > 1
+    arguments = get_args(member)
+    if get_origin(member) is list and len(arguments) == 1:
+        item = flat_type(arguments[0])
+        return FlatType(hint, list, is_optional, item) if item and not item.item else None
+    if get_origin(member) is Literal and _are_plain_choices(arguments):
+        return FlatType(hint, type(arguments[0]), is_optional, choices=arguments)
+    if isinstance(member, type) and (member in _SCALARS or _is_plain_enum(member)):
+        return FlatType(hint, member, is_optional)
+    return None
+
+
+def flat_fields(hints: Mapping[str, Any]) -> Fields:
+    """Return the type of each field, or nothing unless all are flat."""
+    found = Fields()
+    for name, hint in hints.items():
+        field = flat_type(hint)
+        if field is None or name.startswith("_"):
+            return {}
+        found[name] = field
+    return found
+
+
+def dataclass_fields(hint: Any) -> Fields:
+    """Return the fields of a dataclass that has only flat ones and no `__post_init__`, and none for any other hint."""
+    if not (isinstance(hint, type) and is_dataclass(hint)) or hasattr(hint, "__post_init__"):
+        return {}
+    hints = get_type_hints(hint, include_extras=True)
+    return flat_fields({field.name: hints[field.name] for field in fields(hint)})
+
+
+def compile_checks(
+    template: str,
+    record_fields: Fields,
+    scope: dict[str, Any],
+    *,
+    max_bytes: int | None = None,
+    read: str = "record.{}",
+    **parts: str,
+) -> Any:
+    """Return the function `generated` that a template defines, with `scope` as its globals.
+
+    Besides `parts`, the template can use `{extractions}`, which are statements that `read` each field, `{checks}`,
+    which is true if the values are valid and exact, and `{values}`, which lists them.
+
+    Pass `max_bytes` to keep the values instead of encoding them. The checks then ensure that they can be encoded later
+    within that size, and lists are copied.
+    """
+    scope = scope | {"isfinite": math.isfinite, "UTC": UTC}
+    scope |= {"has_plain_offset": _has_plain_offset, "is_unicode": _is_unicode}
+    extractions = []
+    checks = []
+    values = []
+    max_chars = None
+    if max_bytes is not None and record_fields:
+        free_bytes = max_bytes - sum(_VALUE_BYTES + len(name.encode()) for name in record_fields)
+        max_chars = free_bytes // (MAX_JSON_RATIO * len(record_fields))
+        checks.append(str(free_bytes > 0))
+    for index, (name, field) in enumerate(record_fields.items()):
+        variable = f"field_{index}"  # the field's own name could hide one that the template uses
+        extractions.append(f"{variable} = {read.format(name)}")
+        checks.append(_check_of(field, variable, max_chars, scope))
+        must_copy = field.item and max_bytes is not None
+        values.append(f"None if {variable} is None else {variable}.copy()" if must_copy else variable)
+    source = template.format(
+        extractions="; ".join(extractions) or "pass",
+        checks=" and ".join(checks) or "False",
+        values=", ".join(values) or "None",
+        **parts,
+    )
+    exec(source, scope)
+    return scope["generated"]
+
+
+_ITEMS_SOURCE = """
+def {variable}_has_valid_items(items):
+    for {variable}_item in items:
+        if not {check}:
+            return False
+    return True
+"""
+
+
+def _check_of(field: FlatType, variable: str, max_chars: int | None, scope: dict[str, Any]) -> str:
+    """Return the expression that checks a variable, and add the names that it needs to `scope`."""
+    scope[f"{variable}_class"] = field.cls
+    conditions = [f"type({variable}) is {variable}_class"]
+    if field.choices:
+        scope[f"{variable}_choices"] = frozenset(field.choices)
+        conditions.append(f"{variable} in {variable}_choices")
+    if field.item is not None:
+        conditions += _list_conditions(field.item, variable, max_chars, scope)
+    elif issubclass(field.cls, Enum):
+        if max_chars is not None:
+            conditions.append(str(all(len(str(member.value)) < max_chars for member in field.cls)))
+    else:
+        scalar = _SCALARS[field.cls]
+        conditions.append(scalar.is_exact.format(variable))
+        if max_chars is not None:
+            conditions.append(scalar.is_writable.format(variable, max_chars=max_chars))
+    check = " and ".join(filter(None, conditions))
+    return f"({check} or {variable} is None)" if field.is_optional else f"({check})"
+
+
+def _list_conditions(item: FlatType, variable: str, max_chars: int | None, scope: dict[str, Any]) -> list[str]:
+    max_items = MAX_CHECKED_ITEMS
+    if max_chars is not None:
+        max_chars = max_chars // max_items - _VALUE_BYTES
+        if max_chars <= 0:
+            max_items = 0
+    check = _check_of(item, f"{variable}_item", max_chars, scope)
+    exec(_ITEMS_SOURCE.format(variable=variable, check=check), scope)
+    return [f"len({variable}) <= {max_items}", f"{variable}_has_valid_items({variable})"]
+
+
+def _is_plain_enum(cls: type) -> bool:
+    """Whether this is an enum without `_missing_`, which would run for a bad value. `Flag` has one too."""
+    if not issubclass(cls, Enum) or any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
+        return False
+    return _are_plain_choices([member.value for member in cls])
+
+
+def _are_plain_choices(values: Any) -> bool:
+    return set(map(type, values)) in ({str}, {int}) and _is_unicode("".join(map(str, values)))
+
+
+def _has_plain_offset(moment: Any) -> bool:
+    """Whether the time has a standard kind of zone, and an offset of whole minutes, as RFC 3339 requires."""
+    zone_class = type(moment.tzinfo)
+    if zone_class is not timezone and zone_class.__module__ not in ("zoneinfo", "pydantic_core._pydantic_core"):
+        return False
+    offset = moment.utcoffset()
+    return not (offset.seconds % 60 or offset.microseconds)
+
+
+def _is_unicode(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:  # it has a surrogate
+        return False
+    return True
