@@ -114,6 +114,7 @@ class Job:
         self.returns = random.choice(["dataclass"] * 4 + ["model", "model", "dict"])
         self.yields = random.random() < 0.3
         self.format = random.choice(["csv", "csv", "csv", "jsonl", "parquet"])
+        self.time_unit = random.choice(["us", "ns"])
         self.is_direct = random.random() < 0.85
         self.columns = []
         for index, kind in enumerate([KINDS[number % len(KINDS)], *random.sample(KINDS, 3)]):
@@ -193,7 +194,7 @@ class Job:
                 {"id": 100 * number + index} | {column.name: self.cell(column, number) for column in columns}
                 for index in range(count)
             ]
-            write_rows(folder / f"{number}.{self.format}", rows)
+            write_rows(folder / f"{number}.{self.format}", rows, self.time_unit)
 
     def cell(self, column, file_number):
         if column.empty_share == 1 or file_number and self.random.random() < column.empty_share:
@@ -207,26 +208,34 @@ class Job:
         sinks = [palm.Files(folder / "out/{id}.jsonl")]
         if self.is_direct and self.returns != "dict":  # otherwise timing decides which rows settle the schema
             sinks.append(palm.Files(folder / "tables/{id}.parquet"))
+            if self.columns[1].kind.hint in (str, bool, date, Color, Level, UUID):
+                sinks.append(palm.Files(folder / "parts/{id}.parquet", partition_by=["c1"]))
         source = palm.Files(folder / f"in/*.{self.format}")
         try:
             run = client.run(self.name, source, f"shop.{self.name}", into=sinks, direct=self.is_direct)
         except palm.errors.PalmError as error:
             return {"error": type(error).__name__}
-        tables = [pyarrow.parquet.read_table(file) for file in folder.glob("tables/*.parquet")]
+        files = [*folder.glob("tables/*.parquet"), *folder.glob("parts/*/*.parquet")]
+        tables = [(file.parent.name, pyarrow.parquet.ParquetFile(file).read()) for file in files]
         return {
             "job": f"{self.format}, {self.takes} -> {self.returns}, {[column.hint for column in self.columns]}",
             "ledger": [run.ledger.delivered, run.ledger.failed],
             "failures": sorted(map(describe_failure, run.failures())),
             "lines": sorted(line for file in folder.glob("out/*.jsonl") for line in file.read_text().splitlines()),
-            "schemas": sorted({str(table.schema) for table in tables}),
-            "rows": sorted(repr(row) for table in tables for row in table.to_pylist()),
+            "schemas": sorted({str(table.schema) for _, table in tables}),
+            "rows": sorted(f"{name} {row}" for name, table in tables for row in table.to_pylist()),
         }
 
 
-def write_rows(path, rows):
+def write_rows(path, rows, time_unit):
     if path.suffix == ".parquet":
         rows = msgspec.to_builtins(rows, builtin_types=(date, datetime, time, timedelta, Decimal))
-        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+        table = pyarrow.Table.from_pylist(rows)
+        for index, column in enumerate(table.schema):
+            if pyarrow.types.is_timestamp(column.type):
+                times = table[index].cast(pyarrow.timestamp(time_unit, column.type.tz))
+                table = table.set_column(index, column.name, times)
+        pyarrow.parquet.write_table(table, path)
     elif path.suffix == ".jsonl":
         path.write_bytes(msgspec.json.Encoder().encode_lines(rows))
     else:

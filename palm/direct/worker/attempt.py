@@ -168,10 +168,9 @@ class Attempt:
         flat = self._worker.flat_function(name) if self._may_bypass_scheduler() else None
         shortcut = None
         if flat is not None:
-            runner = FlatRunner(bypass, name, flat)
-            outputs.flat_fields = runner.result_fields
-            shortcut = runner.run_block
-        as_columns = flat is not None or self._takes_unencoded_tables()
+            outputs.flat_fields = flat.result_fields
+            shortcut = FlatRunner(bypass, name, flat).run_block
+        as_columns = flat.takes_columns if flat else self._takes_unencoded_tables()
         blocks = source.blocks(calls.block_size, as_columns=as_columns)
         self._write(calls.run(blocks, shortcut), outputs, calls, bypass.turn)
 

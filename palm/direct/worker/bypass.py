@@ -58,10 +58,10 @@ class Bypass:
         return _BlockInvocation(invoke, self.instance.invoker.outcomes, self.turn.message)
 
     def run_in_slices(
-        self, rows: Rows, run_slice: Callable[[list[Any]], None], *, may_give_up: bool = False
+        self, rows: Rows, count: int, run_slice: Callable[[list[Any]], None], *, may_give_up: bool = False
     ) -> list[Outcome]:
-        """Run a block until it or the turn ends. `run_slice` appends outcomes like those of `Runner` to a list, until
-        `is_slice_over`. With `may_give_up`, it may still be in a slow row when this returns.
+        """Run `count` rows of a block, unless the turn ends. `run_slice` appends outcomes like those of `Runner` to a
+        list, until `is_slice_over`. With `may_give_up`, it may still be in a slow row when this returns.
         """
         outcomes: list[Outcome] = []
         while True:
@@ -69,8 +69,8 @@ class Bypass:
             call = _Call(partial(run_slice, returned), self._host.now)
             self._run(call, may_give_up=may_give_up)
             outcomes += self._record_slice(returned.copy(), self._host.now() - call.began)
-            if len(outcomes) == len(rows.lines) or self.turn.must_end(rows):
-                return outcomes + [None] * (len(rows.lines) - len(outcomes))
+            if len(outcomes) == count or self.turn.must_end(rows):
+                return outcomes + [None] * (count - len(outcomes))
 
     def _record_slice(self, returned: list[Any], took_ns: int) -> list[Outcome]:
         """Count the rows of a slice, and convert their outcomes."""

@@ -10,11 +10,11 @@ from palm.direct.worker.ranges import Rows
 from palm.named_jobs.unreadable import Unreadable
 from palm.wire.failure import encode_failure
 
-Outcome = bytes | list[bytes] | tuple[()] | Failed | Unreadable | None
+Outcome = bytes | list[bytes] | tuple[None, ...] | Failed | Unreadable | None
 """The result of a row, its results, `FLAT`, or why it has none. None means that it has not run."""
 
-FLAT = ()
-"""The outcome of a row whose result is in `Rows.result_cells`."""
+FLAT = (None,)
+"""The outcome of a row whose result is in `Rows.result_cells`. For any number of results, it is repeated as often."""
 
 SUCCESS_CLASSES = frozenset({bytes, list, tuple})
 
@@ -46,6 +46,8 @@ def outcome_of_event(payload: Any, status: int) -> Outcome:
 
 def outcome_of_call(returned: Any) -> Outcome:
     """Convert a value that a `Runner` has returned. An `Outcome` stays as it is."""
+    if type(returned) in SUCCESS_CLASSES:
+        return returned  # type: ignore[no-any-return]  # see above
     if isinstance(returned, Status):
         return outcome_of_event(b"", returned)
     if isinstance(returned, Split):

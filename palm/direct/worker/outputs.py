@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from itertools import chain
-from typing import Any, NamedTuple, Sequence
+from itertools import chain, islice
+from typing import Any, Iterator, NamedTuple, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.core.limits import MAX_FRAME_BYTES
 from palm.direct.messages import Answer, Failed, FailedRow
-from palm.direct.worker.flat_rows import Fields
+from palm.direct.worker.flat_rows import encode_cells
 from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, Outcome, classes_of
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.sink_files import SinkFiles
@@ -22,6 +22,7 @@ from palm.named_jobs.records import escape_for_storage, result_ids
 from palm.named_jobs.sender import with_digits
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.declared import StringForm
+from palm.payloads.flat_types import Fields
 from palm.payloads.table_codec import UnencodedTable, encode_table
 
 BATCH_ROWS = 8192
@@ -32,6 +33,9 @@ FULL_ANSWER_ENTRIES, FULL_ANSWER_BYTES = 4096, 8 << 20
 
 MAX_FAILURE_BYTES = MAX_FRAME_BYTES * 7 // 8
 """The limit on all failures, including the rows that end after the answer is full. An answer must fit in one frame."""
+
+SAMPLE_STEP = 8
+"""About one in this many flat results is measured, by one of its fields."""
 
 Rejections = dict[int, str]
 """The reason of each sink that has rejected a row's results, by the sink's index."""
@@ -102,11 +106,11 @@ class Outputs:
             self._answer.bundled_rows += rows.bundled_rows
         if not self._sinks or not block.outcomes:
             return
-        if classes == {list} and not any(block.outcomes):  # no row has a result
+        if classes <= {list, tuple} and not any(block.outcomes):  # no row has a result
             return
         self._waiting.append(block)
         self._waiting_rows += len(block.outcomes)
-        self._waiting_bytes += rows.size_bytes
+        self._waiting_bytes += max(rows.size_bytes, _estimate_bytes(rows.result_cells, len(self.flat_fields)))
         if classes != {tuple}:
             self._waiting_bytes += _size_of(block.outcomes)
         if self._waiting_rows >= BATCH_ROWS or self._waiting_bytes >= MAX_OUTPUT_BYTES:
@@ -170,33 +174,44 @@ class Outputs:
             flat_rows = [block.rows for block in blocks]
             sinks = [sink for sink in sinks if not sink.add_flat(self.flat_fields, flat_rows)]
         if sinks:
-            self._write_messages(sinks, self._messages_of(blocks))
+            self._write_encoded(sinks, list(map(self._encoded, blocks)))
 
-    def _messages_of(self, blocks: list[_Succeeded]) -> list[_Message]:
-        """Return the encoded results of each row that has any."""
-        messages = []
-        for rows, indexes, outcomes in blocks:
-            cells = iter(rows.result_cells)
-            for index, outcome in zip(indexes, outcomes, strict=True):
-                if outcome is FLAT:
-                    outcome = msgspec.json.encode(dict(zip(self.flat_fields, cells, strict=False)))
-                if outcome != []:
-                    messages.append(_Message(rows, index, self._results_of(rows, index, outcome)))
-        return messages
+    def _encoded(self, block: _Succeeded) -> _Succeeded:
+        """Return the block with the results as the sinks get them."""
+        rows, indexes, outcomes = block
+        if rows.result_cells:
+            results = encode_cells(self.flat_fields, rows.result_cells)
+            outcomes = results if outcomes.count(FLAT) == len(outcomes) else _with_flat(outcomes, iter(results))
+        if self._is_untyped and rows.file:  # the keys of a map-reduce have no file, and no payload
+            payloads: list[Any] = list(map(list(rows.records).__getitem__, indexes))
+            if self._types.may_lose_digits(b"\n".join(payloads)):
+                pairs = zip(map(_results_of, outcomes), payloads, strict=True)
+                outcomes = [with_digits(results, payload, self._types) for results, payload in pairs]
+        return _Succeeded(rows, indexes, outcomes)
 
-    def _results_of(self, rows: Rows, index: int, outcome: bytes | list[bytes]) -> Sequence[bytes]:
-        results = [outcome] if isinstance(outcome, bytes) else outcome
-        if not self._is_untyped or not rows.file:  # the keys of a map-reduce have no file, and no payload
-            return results
-        payload = rows.records[index]
-        assert isinstance(payload, bytes), "the row has run"
-        return with_digits(results, payload, self._types)
-
-    def _write_messages(self, sinks: list[SinkFiles], messages: list[_Message]) -> None:
-        if not messages:
+    def _write_encoded(self, sinks: list[SinkFiles], blocks: list[_Succeeded]) -> None:
+        results: list[bytes] = []
+        for block in blocks:
+            are_single = classes_of(block.outcomes) == {bytes}
+            results += block.outcomes if are_single else chain.from_iterable(map(_results_of, block.outcomes))
+        if not results:
             return
         if self._is_untyped:
-            self._types.add_results(_results_in(messages))
+            self._types.add_results(results)
+        if sinks := [sink for sink in sinks if not self._add_all(sink, results)]:
+            self._write_messages(sinks, _messages_of(blocks))
+
+    def _add_all(self, sink: SinkFiles, results: list[bytes]) -> bool:
+        """Returns False, and adds nothing, if the sink needs to know the row of each result."""
+        if FORMATS[sink.target.format].is_whole:
+            return False
+        try:
+            sink.add(Output("", [], results, self._form, self._types.result()))
+        except ResultRejected:
+            return False
+        return True
+
+    def _write_messages(self, sinks: list[SinkFiles], messages: list[_Message]) -> None:
         rejections: dict[int, Rejections] = {}
         for sink in sinks:
             for number, reason in self._add_isolating(sink, messages, 0):
@@ -225,7 +240,36 @@ class Outputs:
 def _payload_bytes(rows: Rows) -> int:
     if rows.size_bytes:  # they are held by column, and encoding them would be slow
         return rows.size_bytes
+    if Unreadable not in set(map(type, rows.records)):
+        return sum(map(len, rows.records))  # type: ignore[arg-type]  # all are bytes
     return sum(len(record if isinstance(record, bytes) else record.raw) for record in rows.records)
+
+
+def _estimate_bytes(cells: list[Any], width: int) -> int:
+    """Estimate the size of flat results from a sample, which has cells of each of their `width` fields."""
+    if len(cells) < width * width * SAMPLE_STEP:
+        return len(msgspec.json.encode(cells))
+    step = width * SAMPLE_STEP + 1
+    return len(msgspec.json.encode(cells[::step])) * step
+
+
+def _with_flat(outcomes: list[Any], results: Iterator[bytes]) -> list[Any]:
+    """Replace each flat outcome with its encoded results."""
+    return [list(islice(results, len(outcome))) if type(outcome) is tuple else outcome for outcome in outcomes]
+
+
+def _results_of(outcome: bytes | Sequence[bytes]) -> Sequence[bytes]:
+    return [outcome] if isinstance(outcome, bytes) else outcome
+
+
+def _messages_of(blocks: list[_Succeeded]) -> list[_Message]:
+    """Return the encoded results of each row that has any."""
+    messages = []
+    for rows, indexes, outcomes in blocks:
+        for index, results in zip(indexes, map(_results_of, outcomes), strict=True):
+            if results:
+                messages.append(_Message(rows, index, results))
+    return messages
 
 
 def _results_in(messages: list[_Message]) -> list[bytes]:
@@ -240,7 +284,6 @@ def _size_of(outcomes: list[Any]) -> int:
 
 def _are_all_flat(blocks: list[_Succeeded]) -> bool:
     """Whether there are results, and all are flat."""
-    flat_rows = sum(block.outcomes.count(FLAT) for block in blocks)
-    if not flat_rows:
+    if not any(block.rows.result_cells for block in blocks):
         return False
-    return flat_rows == sum(len(block.outcomes) - block.outcomes.count([]) for block in blocks)
+    return all(classes_of(block.outcomes) == {tuple} for block in blocks)

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Iterator, Mapping, Sequence
 
+import msgspec
+
 from palm.connectors.files.formats.block import Block, ColumnRows
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
 from palm.connectors.files.formats.format_table import FORMATS
@@ -29,8 +31,9 @@ from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.problems import Refused
 from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.row_values import TIME_KINDS, count_decimals
 from palm.named_jobs.unreadable import Unreadable
-from palm.payloads.column_types import Field
+from palm.payloads.column_types import Field, kind_of, scalars_in
 from palm.payloads.table_codec import UnencodedTable, encode_table
 
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
@@ -147,7 +150,7 @@ class RangeReader:
         self, *, as_columns: bool = False, block_size: BlockSize | None = None, max_bytes: int = BATCH_BYTES
     ) -> Iterator[Rows]:
         """Yield the range's messages. With `as_columns`, the records of plain CSV rows are `ColumnRows`, and a table
-        is an `UnencodedTable`. `block_size` and `max_bytes` limit the blocks of other rows.
+        is an `UnencodedTable`. `block_size` and `max_bytes` limit the blocks.
         """
         id_prefix = None
         if not FORMATS[self.format].is_whole:
@@ -163,8 +166,10 @@ class RangeReader:
                     chunk = self._read_chunk(self.chunk_rows, as_columns)
                     block = Block([chunk.line] * len(chunk.messages), chunk.messages)
                     bundled_rows, ids = max(0, chunk.row_count - 1), chunk.ids
+                elif as_columns and block_size and isinstance(self.reader, CsvRows) and not self._constants:
+                    block = self._read_columns(self.reader, min(self._block_chars, block_size.max_chars()))
                 else:
-                    block = self._read(as_columns, self._count_after(last_line, block_size), max_bytes)
+                    block = self._read_records(self._count_after(last_line, block_size), max_bytes)
             except SurveyNeeded as needed:
                 yield from self._unread_rest(last_line, mark, needed.survey)
                 return
@@ -252,13 +257,8 @@ class RangeReader:
             offset = byte_offset_of(mark)
         return max(start_offset, min(offset, self.range.stop_offset))
 
-    def _read(self, as_columns: bool, count: int, max_bytes: int) -> Block:
-        if as_columns and isinstance(self.reader, CsvRows) and not self._constants:
-            return self._read_columns(self.reader)
-        return self._read_records(count, max_bytes)
-
-    def _read_columns(self, reader: CsvRows) -> Block:
-        block = reader.read_columns(self._block_chars, self._request.max_payload_bytes // MAX_JSON_RATIO)
+    def _read_columns(self, reader: CsvRows, chars: int) -> Block:
+        block = reader.read_columns(chars, self._request.max_payload_bytes // MAX_JSON_RATIO)
         if isinstance(block.records, ColumnRows):
             self._block_chars = min(2 * self._block_chars, BLOCK_CHARS)
         else:  # one unusual row sends its whole block through JSON, so blocks stay small where there are many
@@ -293,13 +293,28 @@ class RangeReader:
 
     def _checked(self, records: Sequence[bytes | Unreadable]) -> Sequence[bytes | Unreadable]:
         """Replace each record that the function cannot receive with the reason."""
-        if isinstance(records, ColumnRows) or isinstance(records[0], UnencodedTable):
+        if isinstance(records, ColumnRows):
+            if not self._may_be_misread(records):
+                return records
+            records = list(records)
+        elif isinstance(records[0], UnencodedTable):
             return records
         payloads, _, reasons = check_payloads(records, self._request.max_payload_bytes, self._types)
         checked = list[bytes | Unreadable](payloads)
         for index, reason in reasons.items():
             checked[index] = Unreadable(reason, payloads[index])
         return checked
+
+    def _may_be_misread(self, records: ColumnRows) -> bool:
+        """Whether a time may have nanoseconds, or the option `types` may have given a column another encoding."""
+        hinted = self._hinted_fields()
+        for name, cells in zip(records.names, records.columns, strict=True):
+            kinds = set(map(kind_of, scalars_in(hinted[name].type))) if name in hinted else set()
+            if name in self.options.types and not kinds <= {"bool", "int64", "double", "string"}:
+                return True
+            if kinds & TIME_KINDS and count_decimals(msgspec.json.encode(list(filter(None, cells)))) > 6:
+                return True
+        return False
 
 
 def _without_lines(block: Block, unwanted: set[int]) -> Block:

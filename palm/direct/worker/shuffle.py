@@ -26,7 +26,7 @@ from palm.core.reduction.tables import Table
 from palm.direct.messages import Answer, Failed, SplitRequest
 from palm.direct.splits import FileRange, Slice, WrittenTable
 from palm.direct.worker.bypass import Bypass
-from palm.direct.worker.flat_rows import FlatFunction
+from palm.direct.worker.flat_functions import FlatFunction
 from palm.direct.worker.outcomes import Block, Outcome
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.sink_files import FILE_BYTES, SinkFiles, file_id
@@ -87,7 +87,7 @@ class Shuffle(MapFolding):
             call = self._flat.method
             payloads = objects
         map_slice = partial(self._map_slice, self._bypass.invocation_for(rows), call, enumerate(payloads))
-        outcomes = self._bypass.run_in_slices(rows, map_slice)
+        outcomes = self._bypass.run_in_slices(rows, len(rows.lines), map_slice)
         if len(self._table.values) >= TABLE_KEYS or self._table.size_bytes >= FILE_BYTES:
             self.flush()
         return outcomes

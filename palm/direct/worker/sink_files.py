@@ -25,13 +25,13 @@ from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
 from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.attempt_files import AttemptFiles, NewFile
-from palm.direct.worker.flat_rows import Fields
 from palm.direct.worker.partition_buffer import PartitionBuffer
 from palm.direct.worker.ranges import Rows
 from palm.errors import BadRequest, ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
+from palm.payloads.flat_types import Fields
 
 FILE_BYTES = 16 << 20
 """The size of the results in memory at which a file is written."""
@@ -46,7 +46,6 @@ LARGE_BUFFER_UPLOADS = 10
 """How many partitions of a large buffer are uploaded at once. Each upload holds its file in memory."""
 
 _SCRATCH = re.compile(r"\.palm-\w+-\w+")
-_ARROW_TYPES = {bool: "bool", int: "int64", float: "double", str: "string"}
 
 
 class SinkFiles:
@@ -103,28 +102,16 @@ class SinkFiles:
         """Add flat results without JSON, if they have exactly the columns of a Parquet folder. Returns whether so."""
         if not self._is_parquet_folder:
             return False
-        import pyarrow
+        from palm.connectors.files.sink.flat_results import fit_flat_results  # imports pyarrow
 
-        from palm.connectors.files.sink.partition_tables import split_table  # imports pyarrow
-
-        schema = pyarrow.schema([(name, _ARROW_TYPES[field.cls]) for name, field in fields.items()])
-        written = pyarrow.schema(field for field in schema if field.name not in self.target.partition_by)
-        if self._schema is not None and not written.equals(self._schema, check_metadata=True):
-            return False
-        columns = []
-        for index, arrow_type in enumerate(schema.types):
-            cells = [rows.result_cells[index :: len(fields)] for rows in blocks]
-            columns.append(pyarrow.chunked_array(cells, arrow_type))
-        table = pyarrow.Table.from_arrays(columns, schema=schema)
-        if self._partitioner is None:
-            self._add_tables(written, [table], [])
-            return True
-        try:
-            table, partitions = split_table(self._partitioner, table)
-        except ResultRejected:  # `add` finds the rows that are to blame
-            return False
-        self._add_tables(written, [table], [partitions])
-        return True
+        columns: dict[str, list[Any]] = {name: [] for name in fields}
+        for rows in blocks:
+            for index, column in enumerate(columns.values()):
+                column += rows.result_cells[index :: len(fields)]
+        fitted = fit_flat_results(fields, columns, self._schema, self._types.result(), self._partitioner)
+        if fitted is not None:
+            self._add_tables(*fitted)
+        return fitted is not None
 
     def flush(self) -> None:
         self._files.create(self._whole_files)

@@ -13,7 +13,7 @@ import msgspec
 from palm.connectors.files.formats.csv_rows import FileDecisions
 from palm.connectors.files.storage.block_cache import BlockCache
 from palm.direct.worker.allowed import AllowedFiles
-from palm.direct.worker.flat_rows import FlatFunction, flat_function
+from palm.direct.worker.flat_functions import FlatFunction, flat_function
 from palm.direct.worker.storage import CACHE_BYTES
 from palm.payloads.column_types import FunctionColumns
 from palm.ports.host import Signal
@@ -82,7 +82,7 @@ class Worker:
         originals, wrap = self._tracing
         flat = flat_function(originals[name], name)
         if flat is not None:
-            flat.method = wrap(flat.method)  # so that the simulator sees these calls too, and can inject faults
+            flat.wrap_method(wrap)  # so that the simulator sees these calls too, and can inject faults
         return flat
 
     def remember(self, key: bytes, decisions: FileDecisions) -> None:

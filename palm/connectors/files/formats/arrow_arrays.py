@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from binascii import unhexlify
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -17,7 +18,7 @@ from types import NoneType
 from typing import Any, Callable, Iterable
 from uuid import UUID
 
-import pyarrow
+import pyarrow.compute
 
 from palm.connectors.files.formats.arrow_columns import KIND_OF_CLASS, TYPE_OF_KIND, ArrowField, ArrowType, text_mark_of
 from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, is_printed_float, typed_column, typed_value
@@ -30,6 +31,7 @@ _NATIVE_CLASSES = {
     pyarrow.bool_(): bool, pyarrow.int64(): int, pyarrow.float64(): float, pyarrow.string(): str,
     pyarrow.binary(): bytes, pyarrow.date32(): date,
 }  # fmt: skip
+_UUID_CHARS = 36
 _NANOSECOND_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d{6}(?P<nanoseconds>\d{1,3})(?!\d)")
 
 
@@ -49,6 +51,17 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField) -> A
         raise ValueError(f"the key {error} is new") from error
     except (TypeError, ArithmeticError) as error:
         raise ValueError(str(error)) from error
+
+
+def uuid_array(texts: Any, arrow_type: ArrowType) -> Any:
+    """Convert a string array of UUIDs in their standard form, without Python code for each."""
+    if arrow_type == pyarrow.string():
+        return texts
+    filled = texts.fill_null(str(UUID(int=0)))
+    digits = filled.buffers()[2].to_pybytes()[: _UUID_CHARS * len(texts)].replace(b"-", b"")
+    buffers = [texts.is_valid().buffers()[1], pyarrow.py_buffer(unhexlify(digits))]
+    assert texts.offset == 0, "the buffers of a slice would begin too early"
+    return arrow_type.wrap_array(pyarrow.Array.from_buffers(pyarrow.binary(16), len(texts), buffers))
 
 
 def zone_flags(moments: Iterable[datetime]) -> set[bool]:

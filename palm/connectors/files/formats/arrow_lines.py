@@ -15,6 +15,8 @@ import msgspec
 import pyarrow.compute
 import pyarrow.json
 
+from palm.connectors.files.formats.arrow_arrays import uuid_array
+from palm.connectors.files.formats.arrow_columns import TYPE_OF_KIND
 from palm.named_jobs.row_values import has_long_number
 from palm.payloads.column_types import ColumnType, kind_of
 
@@ -24,7 +26,10 @@ NATIVE_KINDS = {
 }  # fmt: skip
 VECTOR = pyarrow.list_(pyarrow.float64())
 _VECTOR_HINTS: tuple[ColumnType, ...] = (None, [None], ["double"])
+_UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _DATE = r"[1-9]\d{3}-\d\d-\d\d"
+_NANOSECOND_DATE = r"(1[7-9]|2[01])\d\d-\d\d-\d\d"
+"""The centuries whose nanoseconds since 1970 fit in 64 bits."""
 
 
 def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
@@ -36,16 +41,16 @@ def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
     patterns = [_pattern_of(field, declared.get(field.name)) for field in schema]
     if not patterns or None in patterns or (pyarrow.float64() in schema.types and _may_be_rounded(lines)):
         return None
-    as_read = pyarrow.schema(
-        field.with_type(pyarrow.string()) if pattern else field for field, pattern in zip(schema, patterns, strict=True)
-    )
+    as_read = pyarrow.schema(map(_as_read, schema, patterns))
     try:
         table = pyarrow.json.read_json(
             pyarrow.BufferReader(lines),
             pyarrow.json.ReadOptions(use_threads=False, block_size=len(lines) + 1),
             pyarrow.json.ParseOptions(as_read, unexpected_field_behavior="error"),
         )
-        return table.cast(schema) if all(map(_is_plain, table.columns, patterns)) else None
+        if not all(map(_is_plain, table.columns, patterns)):
+            return None
+        return pyarrow.Table.from_arrays(list(map(_cast, table.columns, schema.types)), schema=schema)
     except pyarrow.ArrowException:
         return None
 
@@ -81,14 +86,36 @@ def _pattern_of(field: Any, column_type: ColumnType) -> str | None:
     kind = kind_of(column_type)
     if field.metadata:  # text for values of any type
         return None
+    if pyarrow.types.is_list(field.type) and isinstance(column_type, list):
+        item = field.type.value_field
+        if item.type in (pyarrow.null(), pyarrow.float64()) or pyarrow.types.is_nested(item.type):
+            return None
+        return _pattern_of(item, column_type[0])
+    if column_type == "uuid" and field.type in (TYPE_OF_KIND["uuid"], pyarrow.string()):
+        return _UUID
     if field.type in NATIVE_KINDS:
         return "" if column_type in (None, NATIVE_KINDS[field.type]) else None
     if kind == "decimal" and pyarrow.types.is_decimal(field.type):
         whole, fraction = field.type.precision - field.type.scale, field.type.scale
         return rf"-?0?\d{{0,{whole}}}(\.\d{{0,{fraction}}})?"
-    if kind == "timestamp" and pyarrow.types.is_timestamp(field.type) and "[ns" not in str(column_type):
-        return rf"{_DATE}[T ]\d\d:\d\d:\d\d(\.\d{{1,6}})?(Z|[-+]\d\d:\d\d)?"
+    if kind == "timestamp" and pyarrow.types.is_timestamp(field.type):
+        day = _NANOSECOND_DATE if field.type.unit == "ns" else _DATE
+        return rf"{day}[T ]\d\d:\d\d:\d\d(\.\d{{1,6}})?(Z|[-+]\d\d:\d\d)?"
     return _DATE if kind == "date32" and field.type == pyarrow.date32() else None
+
+
+def _as_read(field: Any, pattern: str | None) -> Any:
+    if not pattern:
+        return field
+    return field.with_type(pyarrow.list_(pyarrow.string()) if pyarrow.types.is_list(field.type) else pyarrow.string())
+
+
+def _cast(column: Any, arrow_type: Any) -> Any:
+    if column.type == arrow_type:
+        return column
+    if arrow_type == TYPE_OF_KIND["uuid"]:
+        return uuid_array(column.combine_chunks(), arrow_type)
+    return column.cast(arrow_type)
 
 
 def _may_be_rounded(lines: bytes) -> bool:
@@ -102,6 +129,8 @@ def _may_be_rounded(lines: bytes) -> bool:
 
 
 def _is_plain(column: Any, pattern: str | None) -> bool:
+    if pyarrow.types.is_list(column.type):
+        column = pyarrow.compute.list_flatten(column)
     if pattern:
         return pyarrow.compute.all(pyarrow.compute.match_substring_regex(column, f"^{pattern}$")).as_py() is not False
     if column.type == pyarrow.float64():  # a larger one may have been an integer

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 import pyarrow.parquet
 
 from palm.connectors.files.formats.arrow_arrays import to_array
-from palm.connectors.files.formats.arrow_columns import completed, written_type
+from palm.connectors.files.formats.arrow_columns import ZONE_UNKNOWN, completed, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
 from palm.connectors.files.formats.column_survey import ColumnSurvey
 from palm.connectors.files.formats.csv_writer import Rows
@@ -204,10 +204,9 @@ def folder_tables(
     likely = stored
     if stored is None and not earlier:
         likely = _schema_of_first_vector(lines, types, hints)
-    if likely is not None and _is_settled(likely, hints) and not _DOUBTFUL_ZERO.search(lines):
-        # pyarrow creates no objects that should fit in the cache, and each call costs as much as a thousand rows.
-        tables = [parse_lines(batch, likely, types) for batch in batches_of_lines(parts, scale=8)]
-        if all(table is not None for table in tables):  # so the rows add nothing to the schema
+    if likely is not None and _has_hinted_columns(likely, hints):
+        tables = _parse_settled(lines, likely, types)
+        if tables is not None:
             return likely, tables
     schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
     if stored is not None:
@@ -230,9 +229,27 @@ def _schema_of_first_vector(lines: bytes, types: ColumnType, hints: JobTypes | N
     return schema
 
 
-def _is_settled(schema: Schema, hints: JobTypes | None) -> bool:
-    """Whether no timestamp can still gain a zone, and the function's hints have nothing that the schema lacks."""
-    return bool(schema == written_schema(schema) == extended(schema, _schema_with_hints([], hints)))
+def _has_hinted_columns(schema: Schema, hints: JobTypes | None) -> bool:
+    """Whether the function's hints have nothing that the schema lacks."""
+    return bool(schema == extended(schema, _schema_with_hints([], hints)))
+
+
+def _parse_settled(lines: bytes, schema: Schema, types: ColumnType) -> list[Any] | None:
+    """Return the tables of rows that plainly fit the schema and add nothing to it, and None for any others."""
+    written = written_schema(schema)
+    unsettled = [field for field, other in zip(schema, written, strict=True) if field != other]
+    if any(field.type != ZONE_UNKNOWN or _at(types, field.name) != "timestamp" for field in unsettled):
+        return None
+    if _DOUBTFUL_ZERO.search(lines):
+        return None
+    tables = []
+    # pyarrow creates no objects that should fit in the cache, and each call costs as much as a thousand rows.
+    for batch in batches_of_lines([partial(io.BytesIO, lines)], scale=8):
+        table = parse_lines(batch, written, types)
+        if table is None or any(table[field.name].null_count < len(table) for field in unsettled):
+            return None
+        tables.append(table)
+    return tables
 
 
 def _schema_with_hints(batches: Batches, hints: JobTypes | None) -> Schema:

@@ -49,10 +49,10 @@ def encode_lines(output: Output, format: Format, partition_by: Sequence[str] = (
         columns = {name: (column_type, None) for name, column_type in foreign.items()}
         payloads = [recode_row(payload, columns) for payload in payloads]
     text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
-    if b"\r" in text or b"\t" in text or b"\n" in text:
+    if b"\r" in text or b"\n" in text:
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
         return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)
-    return b"\n".join([*payloads, b""])
+    return remove_marks(b"\n".join([*payloads, b""]))
 
 
 def _encode_with_tables(output: Output, format: Format, partition_by: Sequence[str]) -> bytes:

@@ -1,0 +1,172 @@
+"""Finds the functions whose payload is flat (see `palm.payloads.flat_types`), and decodes their rows by column."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import MISSING, fields
+from functools import cached_property
+from types import GenericAlias, NoneType
+from typing import Any, Callable, Iterator, Sequence
+
+import msgspec
+from msgspec import UNSET
+
+from palm.connectors.files.formats.block import ColumnRows
+from palm.direct.worker.ranges import Rows
+from palm.payloads.codecs import remove_from_union, result_hint
+from palm.payloads.flat_types import JSON_CLASSES, Fields, dataclass_fields, flat_fields
+from palm.payloads.pydantic.codec import wants_pydantic
+from palm.runtime.user_code.declarations.functions import Function
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.type_hints import hints_of, parameters_of, payload_decoder
+
+_PAYLOADS_SOURCE = """
+from itertools import repeat, starmap
+
+def payloads(columns):
+    for row, {cells} in zip(starmap(new, repeat((Payload,), len(columns[0]))), *columns):
+        {assignments}
+        yield row
+"""
+
+
+def flat_function(function: Function, name: str) -> FlatFunction | None:
+    """Return None unless the function has a flat payload, and nothing but its codec is wrapped around it."""
+    options = options_of(function)
+    takes_payload: Any = getattr(function, "__wrapped__", None)
+    method = getattr(takes_payload, "__wrapped__", None) if options.rpc else takes_payload
+    if not inspect.ismethod(method) or not options.is_plain or options.codec:
+        return None
+    if options.rpc:
+        payload_fields = flat_fields(parameters_of(method, name).hints)
+    else:
+        payload_fields = _record_fields(next(iter(hints_of(method, name, None)[0]), None))
+    if not payload_fields:
+        return None
+    flat = FlatFunction(name, takes_payload, method, payload_fields)
+    needs_decoding = options.rpc or any(field.cls not in JSON_CLASSES for field in payload_fields.values())
+    # With JSON on both sides, the gain would not be worth leaving the scheduler.
+    return flat if flat.result_fields or not needs_decoding else None
+
+
+class FlatFunction:
+    """A function whose payload is a flat dataclass, or the flat arguments of `palm.rpc`.
+
+    Attributes:
+        method: Takes the decoded payload, and calls the user's method.
+        decode: Decodes one payload in the ordinary way.
+        takes_columns: Whether `call_source` is equivalent to these two.
+        result_hint: The method's return hint.
+        result_class: The class of the results that it returns or yields.
+        result_fields: The fields of that class if it is flat too, and otherwise empty.
+    """
+
+    def __init__(self, name: str, takes_payload: Function, method: Function, payload_fields: Fields) -> None:
+        payload_hints, self.result_hint = hints_of(method, name, None)
+        self.method = takes_payload
+        self.decode = payload_decoder(method, name)
+        self.result_class = remove_from_union(result_hint(self.result_hint), NoneType)
+        self.result_fields = _record_fields(self.result_class)
+        self.payload_fields = payload_fields
+        self._is_rpc = options_of(method).rpc
+        self._payload_class = payload_hints[0]
+        self._rpc_method = method
+        # A decorator can see the order of the arguments, and which are missing.
+        self.takes_columns = not (self._is_rpc and _is_decorated(method))
+        self._defaults = _parameter_defaults(method) if self._is_rpc else _field_defaults(self._payload_class)
+        self._decoders = {
+            name: msgspec.json.Decoder(GenericAlias(list, field.hint)).decode for name, field in payload_fields.items()
+        }
+
+    def wrap_method(self, wrap: Callable[[Function], Function]) -> None:
+        self.method = wrap(self.method)
+        self.takes_columns = not self._is_rpc
+
+    def call_source(self, cells: list[str]) -> str:
+        """Return statements for `scope` that call the method with an expression for each field, and set `value`."""
+        if self._is_rpc:
+            arguments = [f"{name}={cell}" for name, cell in zip(self.payload_fields, cells, strict=True)]
+            return f"value = rpc_method({', '.join(arguments)})"
+        return f"row = new(Payload); {self._assignments(cells)}; value = method(row)"
+
+    def scope(self) -> dict[str, Any]:
+        scope: dict[str, Any] = {"method": self.method, "rpc_method": self._rpc_method}
+        return scope | {"Payload": self._payload_class, "new": object.__new__, "store": object.__setattr__}
+
+    def payloads_of(self, rows: Rows) -> Iterator[Any] | None:
+        """Return the dataclass of each row, or None if each row needs to be decoded."""
+        columns = self.columns_of(rows)
+        return None if columns is None else self._payloads(columns)
+
+    def columns_of(self, rows: Rows) -> list[Sequence[Any]] | None:
+        """Return the values for each field of the payload, or None if each row needs to be decoded."""
+        records = rows.records
+        if not isinstance(records, ColumnRows):
+            return None
+        if self._is_rpc and not self.payload_fields.keys() >= set(records.names):
+            return None
+        try:
+            return [self._column_of(records, name) for name in self.payload_fields]
+        except (ValueError, KeyError, RecursionError):  # a value is invalid, or is missing and has no plain default
+            return None
+
+    def _column_of(self, records: ColumnRows, name: str) -> Sequence[Any]:
+        if name not in records.names:
+            return [self._defaults[name]] * len(records)
+        index = records.names.index(name)
+        cells = records.columns[index]
+        field = self.payload_fields[name]
+        known = records.classes[index]
+        classes = set(map(type, cells)) if known is None else {known}
+        if msgspec.UnsetType in classes:
+            default = self._defaults[name]
+            values = iter(self._decode_cells(name, [cell for cell in cells if cell is not UNSET]))
+            return [default if cell is UNSET else next(values) for cell in cells]
+        if field.is_optional:
+            classes.discard(NoneType)
+        if field.cls in JSON_CLASSES and not field.choices and classes <= {field.cls}:
+            return cells
+        return self._decode_cells(name, cells)
+
+    def _decode_cells(self, name: str, cells: Sequence[Any]) -> list[Any]:
+        """JSON defines a row's values, and for a whole column it costs hardly more than `msgspec.convert`."""
+        values: list[Any] = self._decoders[name](msgspec.json.encode(cells))
+        return values
+
+    @cached_property
+    def _payloads(self) -> Callable[[list[Sequence[Any]]], Iterator[Any]]:
+        """Takes a column for each field, and yields the objects. Like msgspec, it does not call `__init__`."""
+        cells = [f"cell_{index}" for index in range(len(self.payload_fields))]
+        scope = self.scope()
+        exec(_PAYLOADS_SOURCE.format(cells=", ".join(cells), assignments=self._assignments(cells)), scope)
+        return scope["payloads"]  # type: ignore[no-any-return]  # generated
+
+    def _assignments(self, cells: list[str]) -> str:
+        """Return the statements that give each field of `row` the value of one of these expressions."""
+        is_frozen = self._payload_class.__setattr__ is not object.__setattr__
+        statements = []
+        for name, cell in zip(self.payload_fields, cells, strict=True):
+            statements.append(f"store(row, {name!r}, {cell})" if is_frozen else f"row.{name} = {cell}")
+        return "; ".join(statements)
+
+
+def _record_fields(hint: Any) -> Fields:
+    """Return the fields of a flat dataclass without validation, and none for any other hint."""
+    if not isinstance(hint, type) or wants_pydantic(hint):
+        return {}
+    if hint.__new__ is not object.__new__:  # it has a base class such as `dict`
+        return {}
+    return dataclass_fields(hint)
+
+
+def _is_decorated(method: Function) -> bool:
+    return hasattr(method, "__wrapped__") or hasattr(method, "__signature__")
+
+
+def _parameter_defaults(method: Function) -> dict[str, Any]:
+    parameters = inspect.signature(method).parameters.values()
+    return {parameter.name: parameter.default for parameter in parameters if parameter.default is not parameter.empty}
+
+
+def _field_defaults(payload_class: Any) -> dict[str, Any]:
+    return {field.name: field.default for field in fields(payload_class) if field.default is not MISSING}
