@@ -113,14 +113,15 @@ class FileSink:
         if not self._is_single_file and not self._traits.is_whole:
             self._folder = RecordFolder(location, self.format, write_options, self.scratch, job)
         with self._translate_errors():  # fails before any work is done if the directory is not writable
+            if self._folder is not None:
+                self._folder.open(self._write_marker)
+                return
             location.check_bucket()
             # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
             # the journal has lost the record of that merge.
             if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
                 self._write_bytes(f"{self.scratch}/append", b"")
             self._write_marker()
-            if self._folder is not None:
-                self._folder.open()
 
     def _write_marker(self) -> None:
         marker = f"{self.scratch}/{OPENED_MARKER}"

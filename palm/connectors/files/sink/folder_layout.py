@@ -6,8 +6,9 @@ import glob
 import os
 import posixpath
 import re
+from contextlib import suppress
 from itertools import islice
-from typing import Collection, Iterable, Iterator, Sequence
+from typing import Any, Collection, Iterable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.formats.format_table import format_of
@@ -45,6 +46,7 @@ class FolderLayout:
         self._top_shape = _with_ids(re.escape(location.pattern.partition("/")[0]))
         self._top_names: list[str] | None = None
         """The names at the top of the folder, if `find_other_layout` has listed them."""
+        self._top_page: dict[str, Any] | None = None
 
     def name_for(self, id: str, partition: str) -> str:
         """Return the name of a file. Raises ResultRejected if the id or the partition cannot be in it."""
@@ -152,11 +154,30 @@ class FolderLayout:
             return depth > 0 or self._top_shape.fullmatch(path) is not None
         return depth < _MAX_LEVELS and _is_hive_folder(posixpath.basename(path)) and not format_of(path)
 
+    def keep_top(self) -> bool:
+        """On S3, list the folder's first page, which `list_names` uses until `forget_top`. Returns whether it could."""
+        if self._location.is_s3:
+            with suppress(OSError):  # credentials may allow only writing
+                self._top_page = next(_list_level(self._location, ""))
+        return self._top_page is not None
+
+    def forget_top(self) -> None:
+        self._top_page = None
+
+    def _list_pages(self, directory: str, prefix: str) -> Iterator[dict[str, Any]]:
+        first = None if directory else self._top_page
+        if first is None or prefix and first.get("IsTruncated"):
+            yield from _list_level(self._location, directory + prefix)
+            return
+        yield first
+        if first.get("IsTruncated"):
+            yield from _list_level(self._location, "", ContinuationToken=first["NextContinuationToken"])
+
     def list_names(self, directory: str, prefix: str = "") -> Iterable[str]:
         """Return the names in a directory. Those that do not begin with `prefix` may be left out."""
         location = self._location
         if location.is_s3:
-            return _list_s3_lazily(location, directory + prefix)
+            return _names_in(self._list_pages(directory, prefix))
         if not location.is_local:
             return location.names_in(directory.rstrip("/"))
         try:
@@ -178,8 +199,12 @@ def _is_hive_folder(name: str) -> bool:
     return "=" in name and not name.startswith(".")
 
 
-def _list_s3_lazily(location: Location, prefix: str) -> Iterator[str]:
-    for page in list_pages(location.fs, location.root + prefix, Delimiter="/"):
+def _list_level(location: Location, prefix: str, **parameters: str) -> Iterator[dict[str, Any]]:
+    return list_pages(location.fs, location.root + prefix, Delimiter="/", **parameters)
+
+
+def _names_in(pages: Iterable[dict[str, Any]]) -> Iterator[str]:
+    for page in pages:
         yield from (posixpath.basename(folder["Prefix"][:-1]) for folder in page.get("CommonPrefixes", []))
         yield from (posixpath.basename(file["Key"]) for file in page.get("Contents", []))
 

@@ -73,19 +73,28 @@ class RecordFolder:
         self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
-    def open(self) -> None:
+    def open(self, check_access: Callable[[], None]) -> None:
+        """Prepare for a run. Nothing is changed or recorded unless `check_access` returns."""
+        may_look_now = self._replacement is None and surely_ends(self._job.source) and not self._columns
+        must_look = may_look_now and self._state.get(_HAS_LOOKED) is None
+        has_listed = must_look and self._layout.keep_top()
+        if not has_listed:  # a listing shows that the bucket exists
+            self._location.check_bucket()
+        check_access()
         if self._format == "parquet" and self._job.earlier_tokens:
             from palm.connectors.files.sink.earlier_floats import inherit_floats  # imports pyarrow
 
             self._inherited_floats = inherit_floats(self._job, self._location.url)
         if self._replacement is not None:
             self._replacement.open()
-        elif surely_ends(self._job.source) and not self._columns:
+        elif must_look:
             self._warn_of_other_jobs()
+            self._layout.forget_top()
 
     def finish(self) -> None:
         if self._replacement is None:
-            self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
+            if self._state.get(_HAS_LOOKED) is None:
+                self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
             remove_directory(self._location, self._scratch)
         elif published := self._replacement.finish(self._match_schema):
             self._warn_of_later_jobs()
@@ -283,8 +292,6 @@ class RecordFolder:
         return None
 
     def _warn_of_other_jobs(self) -> None:
-        if self._state.get(_HAS_LOOKED) is not None:
-            return
         if not self._expects_only_corrections():
             self._report_other_job()
         self._state.save({_HAS_LOOKED: b"1"})

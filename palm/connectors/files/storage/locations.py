@@ -22,6 +22,7 @@ from typing import Any, BinaryIO, Callable, Hashable, Iterator, Mapping, NamedTu
 from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
+from palm.connectors.files.storage.s3_requests import may_have_objects, use_fast_date_parser
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
 from palm.named_jobs.azure_containers import CONTAINER_PATTERN, without_container
@@ -39,6 +40,8 @@ _OBJECT_STORES = {"s3", "gs", "gcs", "abfs"}
 _UNCHAINED = {"", "file", "memory", "http", "https", *_OBJECT_STORES}
 """The protocols that wrap no other filesystem, so that `::` is part of the path and not fsspec's chain of URLs."""
 _LITERAL_START = re.compile(r"[^*?[]*")
+_UP_TO_FIRST_GLOB = re.compile(r"[^*?[]*/[^/]*[*?[][^/]*")
+"""Matches a path up to the end of its first segment with a wildcard."""
 _EXTRA_SLASHES = re.compile(r"(?<=/)/*$|$")
 _TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
 _OTHER_ASYNC_REQUESTS = 10
@@ -147,11 +150,17 @@ class Location:
             self.max_requests = min(MAX_REQUESTS, config["max_pool_connections"] or MAX_REQUESTS)
         if self.has_buckets:  # fsspec shares its instances, and with them listings that never expire
             self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
+        if self.is_s3:
+            use_fast_date_parser(self.fs)
+        self._used_prefixes: dict[str, bool] = {}
+        self._globs: set[str] = set()
+        """The paths with wildcards that are known not to be the name of a file or directory."""
         self.is_local = type(self.fs) is LocalFileSystem
         if is_output and self.is_local:
             path = os.path.realpath(path)  # replace a link's target, and not the link
         if not is_output and not self.is_http and self._is_directory(path):
             path = f"{path.rstrip('/')}/**"
+            self._globs.add(path)
         parts = path.split("/")
         root_length = 0
         while root_length < len(parts) - 1 and self._is_literal(parts[: root_length + 1], is_output):
@@ -164,9 +173,24 @@ class Location:
         # A directory may have a name such as "reports [old]".
         return not glob.has_magic(parts[-1]) or not self.is_http and self._is_directory("/".join(parts))
 
+    def _may_exist(self, path: str) -> bool:
+        """Return False if a path is certainly a glob, and not a name such as "a[1].csv".
+
+        s3fs's `info` takes two requests for each level of a glob, so one listing answers for all levels instead.
+        """
+        if path in self._globs:
+            return False
+        match = _UP_TO_FIRST_GLOB.match(path)
+        if not (self.is_s3 and self.fs.async_impl) or match is None or "?versionId=" in path:
+            return True
+        prefix = match[0]
+        if prefix not in self._used_prefixes:
+            self._used_prefixes[prefix] = may_have_objects(self.fs, prefix)
+        return self._used_prefixes[prefix]
+
     def matches(self, pattern: str = "") -> list[FileInfo]:
         """Return the files that match `self.pattern` or another, by name. Wildcards do not match hidden files."""
-        may_be_literal = not pattern and not self.is_http  # a user's file may have a name such as "a[1].csv"
+        may_be_literal = not pattern and not self.is_http and self._may_exist(self.root + self.pattern)
         pattern = pattern or self.pattern
         is_glob, wants_hidden = glob.has_magic(pattern), "/." in f"/{pattern}"
         info = None if is_glob and not may_be_literal else self._info(self.root + pattern + self._query)
@@ -266,7 +290,9 @@ class Location:
         return next((info for info in self._list(posixpath.dirname(path)) if info["name"] == path), None)
 
     def _is_directory(self, path: str) -> bool:
-        info = self._info(path)
+        info = self._info(path) if self._may_exist(path) else None
+        if info is None and self.has_buckets and glob.has_magic(path):
+            self._globs.add(path)
         is_marker = self.has_buckets and info is not None and not info.get("size")
         return info is not None and (info["type"] == "directory" or is_marker and bool(self._list(path)))
 

@@ -101,6 +101,8 @@ class ReadAhead(Generic[Value]):
 
     def _window_files(self) -> int:
         """Return the number of downloads to have started, including that of the current file."""
+        if self._taken_at is None:  # nothing has been measured, so risk only one download that may not be needed
+            return min(2, self._location.max_requests)
         wait_ratio = self._download_s / max(self._work_s, 1e-6)
         if wait_ratio < MIN_WAIT_RATIO:
             return 1

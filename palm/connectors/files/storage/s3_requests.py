@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import datetime
 from typing import Any, Iterator, Sequence
 
 MAX_KEYS = 1000
@@ -47,7 +49,7 @@ def list_objects(fs: Any, prefix: str) -> Iterator[tuple[str, str]]:
             yield prefix + entry["Key"].removeprefix(key), entry.get("StorageClass", "")
 
 
-def list_pages(fs: Any, prefix: str, **parameters: str) -> Iterator[dict[str, Any]]:
+def list_pages(fs: Any, prefix: str, **parameters: str | int) -> Iterator[dict[str, Any]]:
     """Yield each page of a listing when it is needed. fsspec would fetch them all first."""
     bucket, key = _split_prefix(fs, prefix)
     request = {"Bucket": bucket, "Prefix": key, **parameters, **fs.req_kw}
@@ -57,6 +59,15 @@ def list_pages(fs: Any, prefix: str, **parameters: str) -> Iterator[dict[str, An
         if not page.get("IsTruncated"):
             return
         request["ContinuationToken"] = page["NextContinuationToken"]
+
+
+def may_have_objects(fs: Any, prefix: str) -> bool:
+    """Return False if one request shows that no object's path begins with `prefix`."""
+    try:
+        page = next(list_pages(fs, prefix, MaxKeys=1))
+    except OSError:  # credentials may allow reading a file, but no listing
+        return True
+    return bool(page.get("Contents") or page.get("IsTruncated"))
 
 
 def list_page_after(
@@ -85,3 +96,26 @@ def is_archived(error: OSError) -> bool:
     """Whether S3 has refused to read an object because it is in Glacier or in another archive."""
     response = getattr(error.__cause__, "response", None)
     return isinstance(response, dict) and response.get("Error", {}).get("Code") == "InvalidObjectState"
+
+
+def use_fast_date_parser(fs: Any) -> None:
+    """Give a filesystem that has no session yet the one that it would create, but with a faster parser for dates.
+
+    botocore's own takes four fifths of a listing's CPU time. A session from the user stays as it is.
+    """
+    if getattr(fs, "session", True) is not None:
+        return
+    from aiobotocore.session import AioSession
+
+    session = AioSession(**fs.kwargs)
+    session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_timestamp)
+    fs.session = session
+
+
+def _parse_timestamp(value: Any) -> Any:
+    if isinstance(value, str) and value.endswith("Z"):  # to botocore, digits alone are a Unix time
+        with suppress(ValueError):
+            return datetime.fromisoformat(value)
+    from botocore.utils import parse_timestamp
+
+    return parse_timestamp(value)

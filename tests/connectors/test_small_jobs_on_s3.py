@@ -1,0 +1,85 @@
+"""A small job on S3 spends its time on round trips and on parsing listings, so it must have few of either."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+from aiobotocore.session import AioSession
+from botocore import utils
+
+from palm import ConnectorError
+from palm.connectors.files.storage.locations import Location
+from palm.connectors.files.storage.s3_requests import _parse_timestamp
+from tests.connectors.test_failing_requests import client, running_store, s3
+from tests.connectors.test_reading_files import read
+
+__all__ = ["client", "running_store", "s3"]  # fixtures
+
+
+@pytest.mark.parametrize(("source", "in_turn"), [("in/*.jsonl", 10), ("in/**/*.jsonl", 10), ("in", 11)])
+def test_job_of_two_files_asks_nothing_twice_and_overlaps_requests(s3, client, source, in_turn):
+    """The store answers the two downloads only once both have arrived."""
+    for number in range(2):
+        s3.put(f"in/{number}.jsonl", b'{"id":%d}\n' % number)
+    requests, downloads = [], threading.Barrier(2, timeout=30)
+
+    def observe(request):
+        requests.append((request.method, request.full_path))
+        if request.method == "GET" and request.path.endswith(".jsonl"):
+            downloads.wait()
+
+    s3.refusal = observe
+    run = client.run("job", s3.files(source), "letters.echo", into=s3.files("out/{id}.jsonl"))
+
+    assert run.ledger.delivered == 2 and not downloads.broken
+    assert len(set(requests)) == len(requests) <= in_turn + 1, requests
+
+
+def test_refused_job_writes_nothing_and_still_warns_in_its_next_run(s3, client, caplog):
+    def run(name):
+        client.run(name, s3.files("team/in"), "letters.echo", into=s3.files("out/{id}.jsonl"))
+
+    run("first")
+    before = s3.contents("")
+    s3.refusal = lambda request: request.method == "PUT" and 403
+    with pytest.raises(ConnectorError):
+        run("second")
+    assert s3.contents("") == before and "another job" not in caplog.text
+    s3.refusal = lambda request: None
+    run("second")
+    assert "another job" in caplog.text
+
+
+@pytest.mark.parametrize("path", ["in [1]/a[1].txt", "in [1]/*]*", "in [1]", "in ?1?/*"])
+def test_name_that_looks_like_a_glob_is_still_found(s3, path):
+    s3.put("in [1]/a[1].txt", b"literal")
+    s3.put("in 1/a1.txt", b"matched")
+    assert read(s3.files(path, format="whole"))[0] == [b"literal"]
+
+
+@pytest.mark.parametrize("has_own_session", [False, True])
+def test_only_the_session_of_a_user_keeps_the_slow_date_parser(s3, has_own_session, monkeypatch):
+    options = {"key": "a", "secret": "b", "endpoint_url": s3.url}
+    if has_own_session:
+        options["session"] = AioSession()
+    expected = [entry["LastModified"].timestamp() for entry in s3.admin.list_objects_v2(Bucket=s3.bucket)["Contents"]]
+    threads, parse = [], utils.dateutil.parser.parse
+
+    def observed(text, **options):
+        threads.append(threading.current_thread().name)  # the store's threads parse dates too
+        return parse(text, **options)
+
+    monkeypatch.setattr("dateutil.parser.parse", observed)
+
+    files = Location(f"s3://{s3.bucket}/team/**", options).matches()
+
+    assert [file.changed_at for file in files] == expected
+    assert ("fsspecIO" in threads) == has_own_session
+
+
+@pytest.mark.parametrize(
+    "value", ["2024-02-29T12:00:00.123456789Z", "2024-2-9T1:00:00Z", "Thu, 29 Feb 2024 12:00:00 GMT", "20240229", 1.5]
+)
+def test_dates_are_those_of_botocore(value):
+    assert _parse_timestamp(value) == utils.parse_timestamp(value)
