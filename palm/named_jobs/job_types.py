@@ -150,6 +150,10 @@ class JobTypes:
         """Like `takes_tables`, but False if the answer would need a request to the server."""
         return 0 in self._columns and self.takes_tables()
 
+    def is_known_to_be_python(self) -> bool:
+        """Whether the first server has described its function, as only those in Python do. This sends no request."""
+        return self._columns.get(0) is not None
+
     def returns_tables(self) -> bool:
         """Whether the hints say that every result is a table or an array. It needs `fetch_result`."""
         return self._returns == {"table"}

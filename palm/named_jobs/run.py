@@ -19,6 +19,7 @@ from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
 from palm.named_jobs import continuation, incremental
 from palm.named_jobs.connector import Sink
+from palm.named_jobs.direct_hint import DirectCheck
 from palm.named_jobs.direct_run import WIND_DOWN_S, DirectEngine
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
@@ -104,6 +105,7 @@ class RunRequest:
         options: SendOptions,
         direct: Callable[[Any, Route, Sequence[Sink]], DirectEngine] | None = None,
         standby: bool = False,
+        could_be_direct: DirectCheck | None = None,
     ) -> None:
         """`direct` returns the engine of a direct job, given its source, route and sinks."""
         if not isinstance(name, str) or not name.isprintable() or not 1 <= len(name) <= MAX_NAME_LENGTH:
@@ -130,6 +132,7 @@ class RunRequest:
             keep_s=keep_s,
             is_standby=standby,
             direct=engine,
+            could_be_direct=could_be_direct,
         )
         self._core = core
         self._runner: NamedJobRunner | None = None

@@ -22,6 +22,7 @@ from palm.named_jobs.changed_jobs import advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
+from palm.named_jobs.direct_hint import DirectCheck, DirectHint
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
 from palm.named_jobs.first_chunks import FirstChunks, first_failures_query
 from palm.named_jobs.frame_warnings import FrameWarnings
@@ -87,6 +88,7 @@ class JobSpec:
     keep_s: float | None
     is_standby: bool = False
     direct: DirectEngine | None = None
+    could_be_direct: DirectCheck | None = None
 
 
 class NamedJobRunner:
@@ -329,8 +331,9 @@ class NamedJobRunner:
             reader = self._create_reader(shared, claim, source)
             shared.threads.spawn("reader", partial(reader.run, context))
             sender_context = self._create_sender_context(shared, job)
-            shared.threads.spawn("sender", partial(_run_sender, sender_context, job, self._spec, direct))
-            self._commit_until_drained(shared, claim, reader, direct)
+            hint = DirectHint(shared.traits.types)
+            shared.threads.spawn("sender", partial(_run_sender, sender_context, job, self._spec, direct, hint))
+            self._commit_until_drained(shared, claim, reader, direct, hint)
             for sink in claim.journal_sinks:
                 sink.finish()
         if shared.threads.late_error is not None:
@@ -397,7 +400,7 @@ class NamedJobRunner:
         return direct is None or self.is_urgent or direct.wind_down()
 
     def _commit_until_drained(
-        self, shared: SharedState, claim: Claim, reader: Reader, direct: DirectRun | None
+        self, shared: SharedState, claim: Claim, reader: Reader, direct: DirectRun | None, hint: DirectHint
     ) -> None:
         threads = shared.threads
         committed_at = pruned_at = time.monotonic()
@@ -425,6 +428,7 @@ class NamedJobRunner:
                 _wait_for_more_work(shared, committed_at)
                 committed_at = time.monotonic()
                 _commit(shared, claim, may_be_pinned)
+            hint.check()
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
             if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
                 pruned_at = committed_at
@@ -474,7 +478,9 @@ def _parts_of(source: Source) -> list[Source]:
     return list(source.sources.values()) if isinstance(source, Merge) else [source]
 
 
-def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: DirectRun | None) -> None:
+def _run_sender(
+    context: SenderContext, job: JobInfo, spec: JobSpec, direct: DirectRun | None, hint: DirectHint
+) -> None:
     """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
     independent messages.
     """
@@ -485,6 +491,8 @@ def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: Dir
         incremental.check_route(route, instances)
     if direct is not None:
         direct.start(context, instances[0])
+    elif spec.could_be_direct is not None and _reads_files(spec.source):
+        hint.could_be_direct = partial(spec.could_be_direct, spec.source, route, spec.sinks, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]
     traits.is_reducing = any(kind.reduces for kind in kinds)
     traits.is_stateful = any(kind.stateful for kind in kinds)

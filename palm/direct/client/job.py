@@ -52,6 +52,11 @@ class DirectJob:
         self._sinks = list[Files](sinks)
 
     def prepare(self, context: SenderContext, instance: Instance) -> None:
+        self.check_server(instance)
+        if kind_named(instance.class_name).maps:
+            _raise_failed_key_later(context)
+
+    def check_server(self, instance: Instance) -> None:
         kind = kind_named(instance.class_name)
         if instance.every:
             raise _refusal(f"cannot use {self._route[0]}, which is a {kind.name} with every")
@@ -61,7 +66,6 @@ class DirectJob:
             return
         if not self._sinks or len(self._route) > 1:
             raise _refusal("must write the results of a map-reduce to files", "end the route there and pass into=")
-        _raise_failed_key_later(context)
 
     def run(self, run: DirectRun, context: SenderContext) -> bool:
         source = FilesInternals(self._source)
@@ -107,6 +111,18 @@ class DirectJob:
             assert files.file_sink is not None, "the named job has opened its sinks"
             if files.url.startswith(("/", "file://", "local://")):
                 share_like_parent(Location(files.url, {}, is_output=True).root + files.file_sink.scratch)
+
+
+def suits_direct(source: Any, route: Route, sinks: Sequence[Any], instance: Instance) -> bool:
+    """Whether an ordinary job could do the same work directly, if its workers were allowed to use the files."""
+    try:
+        DirectJob(source, route, sinks).check_server(instance)
+    except BadRequest:
+        return False
+    # Without a sink, the caller needs the outcomes. Workers would skip the methods of a subclass.
+    has_own_methods = type(source).read is not Files.read or any(type(sink).write is not Files.write for sink in sinks)
+    is_in_memory = any(FilesInternals(files).url.startswith("memory://") for files in (source, *sinks))
+    return bool(sinks) and not has_own_methods and not is_in_memory
 
 
 @dataclass(frozen=True, slots=True)
