@@ -8,10 +8,12 @@ import traceback
 from collections.abc import Iterator
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from palm import errors
 from palm.errors import Compacted, HandlerFailed, MessageFailed, PalmError
-from palm.wire.failure import shorten
+from palm.runtime.user_code.results.tracebacks import format_own_traceback
 
 
 def kinds(kind: type[PalmError]) -> Iterator[type[PalmError]]:
@@ -94,15 +96,21 @@ def test_exception_without_a_message_is_shown_by_name() -> None:
     assert str(error) == "shop.f raised AssertionError (instance i, attempt 1)"
 
 
-@pytest.mark.parametrize("is_grouped", [False, True])
-@pytest.mark.parametrize("limit", [500, 1_000, 100_000])
-@pytest.mark.parametrize("depth", [1, 3])
-def test_frames_of_nested_calls_can_be_removed(is_grouped: bool, limit: int, depth: int) -> None:
-    trace = TRACE
-    for _ in range(depth):
-        try:
-            raise HandlerFailed(kind="ValueError", text="x" * 600, remote_traceback=trace)
-        except HandlerFailed as error:
-            trace = "".join(traceback.format_exception(ExceptionGroup("calls", [error]) if is_grouped else error))
-    assert "in price" in trace and errors.without_nested_frames(trace).count("raise HandlerFailed") == 1
-    assert "in price" not in errors.without_nested_frames(shorten(trace, limit))
+@given(st.lists(st.sampled_from(["call", "handle", "wrap", "hide", "group"]), max_size=6))
+@example(["call", "call", "group", "wrap"])
+def test_frames_of_nested_calls_do_not_change_a_functions_traceback(steps: list[str]) -> None:
+    def chain(trace: str) -> Exception:
+        error: Exception = KeyError("first")
+        for step in steps:
+            previous, error = error, ValueError(step)
+            if step == "call":
+                error = HandlerFailed(kind="ValueError", text="", remote_traceback=trace)
+            elif step == "group":
+                error = ExceptionGroup("calls", [previous, error])
+                continue
+            elif step != "handle":
+                error.__cause__ = previous if step == "wrap" else None
+            error.__context__ = previous
+        return error
+
+    assert format_own_traceback(chain("inner frames"), None) == "".join(traceback.format_exception(chain("")))

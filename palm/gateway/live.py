@@ -10,7 +10,7 @@ from typing import Any, Sequence
 
 from aiohttp import web
 
-from palm.errors import JournalError, PalmError, without_nested_frames
+from palm.errors import JournalError, PalmError
 from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers
 from palm.gateway.guard import granted_scopes
@@ -109,9 +109,7 @@ def snapshot(
         "backlog": backlog,
         "waiting": observation.count_waiting(),
         "functions": [rate._asdict() for rate in totals.activity.rates()],
-        "errors": [
-            error._asdict() | {"traceback": without_nested_frames(error.traceback)} for error in errors[:MAX_ERRORS]
-        ],
+        "errors": [error._asdict() for error in errors[:MAX_ERRORS]],
         "error_count": len(errors),
         "missing": missing_servers(observation, totals),
         "instances": [_instance(status) for status in observation.instances],

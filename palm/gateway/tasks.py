@@ -16,7 +16,7 @@ from urllib.parse import quote
 from aiohttp import web
 
 from palm.core.route import Route, parse_route
-from palm.errors import BadRequest, DependencyFailed, NoSuchTask, WaitTimeout, without_nested_frames
+from palm.errors import BadRequest, DependencyFailed, NoSuchTask, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
 from palm.gateway.drain import Drain
@@ -308,7 +308,7 @@ def _read_page(table: TaskTable, id: str, with_data: bool) -> dict[str, Any]:
     if with_data:
         page["payload"] = _preview(table.payload(id))
         page["result"] = _preview(b"\n".join(stored.results))
-        page["traceback"] = without_nested_frames(getattr(info.error, "remote_traceback", ""))
+        page["traceback"] = getattr(info.error, "remote_traceback", "")
     return page
 
 

@@ -9,16 +9,7 @@ from google.protobuf.message import DecodeError
 
 from palm.core.application_errors import encode_details
 from palm.core.delivery.sequence_ranges import as_range
-from palm.errors import (
-    ApplicationError,
-    BadRequest,
-    DeadlineExpired,
-    HandlerFailed,
-    Overloaded,
-    PalmError,
-    WaitTimeout,
-    without_nested_frames,
-)
+from palm.errors import ApplicationError, BadRequest, DeadlineExpired, HandlerFailed, Overloaded, PalmError, WaitTimeout
 from palm.wire import gateway_pb2 as pb
 from palm.wire.consecutive import packed_field
 from palm.wire.failure import shorten
@@ -227,7 +218,7 @@ def _error_message(error: PalmError) -> pb.Error:
             encoded.status = error.status
             encoded.details = "" if error.details is None else encode_details(error.details)
         else:
-            encoded.handler.traceback = _valid_utf8(without_nested_frames(error.remote_traceback))
+            encoded.handler.traceback = _valid_utf8(error.remote_traceback)
             encoded.handler.place = _valid_utf8(error.place)
             encoded.handler.instance = error.instance
     return encoded

@@ -9,7 +9,6 @@ import pytest
 
 import palm
 from palm.core.scheduling.outliers import Health
-from palm.errors import without_nested_frames
 from palm.testing import Simulation, simulate
 from tests.gateway.test_metrics_under_faults import scrape_repeatedly, total
 from tests.test_otel import traces  # noqa: F401  # a fixture
@@ -266,10 +265,10 @@ def test_failed_event_of_a_stream_keeps_the_answer():
 def test_traceback_shows_the_servers_frames(client):
     direct, nested = error_of(client.call, "library.bug", b""), error_of(client.call, "library.relay", "library.bug")
     stored = error_of(client.enqueue("library.bug", b"").result)
-    for error in (direct, nested, stored, pickle.loads(pickle.dumps(direct))):
+    for error in (direct, stored, pickle.loads(pickle.dumps(direct))):
         assert 'return {}["shelf"]' in "".join(traceback.format_exception(error))
         assert str(error).endswith("attempt 1)") and not hasattr(error, "__notes__")
-    own_frames = without_nested_frames(nested.remote_traceback)
+    own_frames = nested.remote_traceback
     assert "in relay" in own_frames and "in bug" not in own_frames
 
 
