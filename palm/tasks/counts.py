@@ -13,7 +13,7 @@ from palm.tasks import blocking
 from palm.tasks.names import IS_DJANGO
 from palm.tasks.queries import together
 from palm.tasks.records import (
-    APPLICATION_ERROR_PATTERN,
+    APPLICATION_ERROR_PREFIX,
     decode_error,
     parse_queue,
 )
@@ -159,9 +159,10 @@ def faults(table: TaskTable) -> list[Row]:
     """Return each server, its number of failed tasks and the time of the latest, without application errors."""
     sql = (
         "SELECT server, COUNT(*) - COUNT(*) FILTER (WHERE due_at <= ?), max(finished_at) FROM palm_tasks "
-        "WHERE namespace = ? AND state = 'failed' AND COALESCE(error, '') NOT LIKE ? GROUP BY 1"
+        "WHERE namespace = ? AND state = 'failed' "
+        f"AND COALESCE(SUBSTR(error, 1, {len(APPLICATION_ERROR_PREFIX)}), '') <> ? GROUP BY 1"
     )
-    [rows] = table.journal.read([(sql, [time.time(), table.namespace, APPLICATION_ERROR_PATTERN])])
+    [rows] = table.journal.read([(sql, [time.time(), table.namespace, APPLICATION_ERROR_PREFIX])])
     return list(rows)
 
 

@@ -13,7 +13,7 @@ from palm import errors
 from palm.core.pickling import accept_older_pickles
 from palm.core.route import Route, RouteText, Stage, parse_route
 from palm.core.text.names import check_name
-from palm.errors import PalmError
+from palm.errors import ApplicationError, PalmError
 from palm.messaging.dead_letters.file_store import route_as_json
 from palm.messaging.message_errors import rebuild_error
 from palm.runtime.client.route_text import route_text
@@ -30,8 +30,8 @@ SCHEDULE_KEY = "\tschedule "
 FAILED_STAGE, NOWHERE = "stage", "nowhere"
 """The values of the column `replay_from` once an at-most-once stage has finished. NULL stands for the payload."""
 
-APPLICATION_ERROR_PATTERN = '%, "_classes": "%'
-"""An SQL pattern for a stored application error. No error's text can match, because its quotes are escaped."""
+APPLICATION_ERROR_PREFIX = '{"error": "HandlerFailed", "status":'
+"""The start of a stored application error, by which a query recognizes one without reading whole tracebacks."""
 
 MAX_TRY_TEXT = 1_000
 """The length to which the texts of an error are cut in a task's history."""
@@ -234,4 +234,5 @@ def _shown_fields(error: PalmError) -> dict[str, Any]:
 
 def _error_fields(error: PalmError) -> dict[str, Any]:
     attributes = {name: value for name, value in vars(error).items() if name != "sequence"}
-    return {"error": type(error).__name__, "detail": str(error), **attributes}
+    status = {"status": error.status} if isinstance(error, ApplicationError) else {}  # see APPLICATION_ERROR_PREFIX
+    return {"error": type(error).__name__, **status, "detail": str(error), **attributes}

@@ -27,7 +27,7 @@ class Loans(palm.RegisteredServer):
         raise NoSuchLoan("no such loan", details={"id": 7})
 
     def bug(self, payload):
-        raise ValueError(', "_classes": "')
+        raise ValueError('{"error": "HandlerFailed", "status":')
 """
 
 
@@ -89,5 +89,5 @@ def test_commands_show_the_status_and_details(loans, command):
     _, _, url = loans
     shown = subprocess.check_output([sys.executable, "-m", "palm", *command.split(), "--journal", url, "--json"])
     compact = b"".join(shown.split())
-    assert b'"error":"HandlerFailed"' in compact and b'"status":404,"details":{"id":7}' in compact
+    assert b'"error":"HandlerFailed"' in compact and b'"status":404' in compact and b'"details":{"id":7}' in compact
     assert b"_classes" not in compact
