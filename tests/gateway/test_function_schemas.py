@@ -120,5 +120,17 @@ def test_each_function_has_its_own_docstring(server: type, expected: dict[str, s
     assert {name: paths[f"/call/shop.{name}"]["post"].get("description") for name in described} == expected
 
 
+def test_lone_surrogate_in_a_docstring_does_not_hide_the_schemas() -> None:
+    class Texts(palm.RegisteredServer):
+        def clean(self, text: str) -> str:
+            return text
+
+        clean.__doc__ = "Remove \ud800."
+
+    with simulate(Texts, name="texts", seed=1) as sim:
+        described = sim.client().call("texts._stats", SCHEMAS_REQUEST, returns=dict)["schemas"]
+    assert described["clean"]["description"] == r"Remove \ud800."
+
+
 def test_partial_has_the_docstring_of_its_function() -> None:
     assert description_of(functools.partial(Reduced.add, None, 1)) == "Sum."

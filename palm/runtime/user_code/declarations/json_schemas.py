@@ -12,6 +12,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgspec
 
 from palm.core.kinds import Traits
+from palm.core.text.printable import encodable
 from palm.payloads.codecs import form_of, is_json, remove_from_union, unwrap_hint
 from palm.payloads.column_types import common_type, field_of_hint, fields_of_hint, kind_of, type_of_hint
 from palm.payloads.declared import StringForm
@@ -46,7 +47,7 @@ def description_of(function: Callable[..., Any]) -> str:
     """Return a function's docstring. As in FastAPI, anything after a form feed is private."""
     method = inspect.unwrap(function, stop=inspect.ismethod)  # only the method can inherit a docstring
     docstring = inspect.getdoc(method.func if isinstance(method, partial) else method) or ""
-    return docstring.partition("\f")[0].strip()
+    return encodable(docstring.partition("\f")[0].strip())
 
 
 def _columns(name: str, signature: Signature, traits: Traits) -> Json:
