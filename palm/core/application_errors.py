@@ -193,6 +193,16 @@ class _Received(Exception):
     __hash__ = BaseException.__hash__
     __setstate__: Any = HandlerFailed.__setstate__
 
+    def __bool__(self) -> bool:
+        return True
+
+    def __getattr__(self, name: str) -> Any:
+        """Keep Python's own lookups, such as a traceback's for `__notes__`, away from the user's hook."""
+        own_hook = getattr(super(), "__getattr__", None)
+        if own_hook is None or name.startswith("_"):
+            return object.__getattribute__(self, name)
+        return own_hook(name)
+
     def __init_subclass__(cls) -> None:
         """Skip the user's hook, which may need arguments or register the class."""
 

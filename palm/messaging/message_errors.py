@@ -148,6 +148,8 @@ def with_reduction_key(payload: Payload, key: bytes | None) -> Payload:
     if key is None or not isinstance(payload, bytes | Failure) or not payload:
         return payload
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)
+    if failure.status and not key:
+        return payload
     return failure._replace(text=f"{failure.text} (the result of a reduction for key {key!r:.200})")
 
 

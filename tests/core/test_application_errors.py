@@ -3,6 +3,7 @@
 import abc
 import copy
 import pickle
+import traceback
 from dataclasses import dataclass
 from functools import reduce
 from http import HTTPStatus
@@ -54,6 +55,7 @@ class Withdrawn(ApplicationError):
 
 class Customized(Withdrawn):
     __new__ = __init__ = __init_subclass__ = __str__ = __repr__ = __reduce__ = __setattr__ = refuse
+    __len__ = __getattr__ = refuse
     status = details = text = kind = cause = property(refuse)
 
 
@@ -87,7 +89,7 @@ def test_answer_survives_sending_copying_and_storing(details, own_class):
             None,
         )
         assert str(error) == "shop.get raised Gone: gone (attempt 1)" and error.definite
-        assert "frames" in str(error.__cause__)
+        assert "frames" in "".join(traceback.format_exception(error))
 
 
 @pytest.mark.parametrize(
@@ -104,6 +106,23 @@ def test_answer_survives_sending_copying_and_storing(details, own_class):
 )
 def test_class_is_matched_by_path_then_by_name_then_by_base(classes, nearest):
     assert nearest in type(receive(classes)).__bases__
+
+
+def test_message_is_the_text_however_a_subclass_sets_it():
+    @dataclass
+    class Fields(ApplicationError):
+        text: str
+        status: int = 404
+
+    class Default(ApplicationError):
+        text = "gone"
+
+    class Missing(ApplicationError, KeyError):
+        pass
+
+    for error in (Fields("gone", 410), Fields(text="gone"), Default(), Missing("gone"), WithFields("gone")):
+        assert str(error) == "gone"
+    assert str(Default("sold")) == "sold"
 
 
 def test_only_client_error_statuses_are_allowed():

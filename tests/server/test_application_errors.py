@@ -247,6 +247,7 @@ def test_reduction_can_answer(server):
     with simulate(server, name="sum") as sim:
         error = error_of(list, sim.client().map(range(50), "sum.add"))
     assert isinstance(error, NoSuchBook) and error.details == DETAILS
+    assert error.text == "no such book" if server is Sum else "all" in error.text
 
 
 def test_failed_event_of_a_stream_keeps_the_answer():

@@ -170,6 +170,8 @@ class RunningFold(Invocation, ABC):
     def _fail_key(self, index: int, key: Key, failure: Failure) -> bytes:
         """Record that the reduce function failed for a key, and return the error that replaces the key's value."""
         self._key_failures[index] = failure
+        if failure.status and key == b"":  # an answer's text is for end users, and this reduction has no keys
+            return encode_failure(failure)
         return encode_failure(failure._replace(text=f"key {encoding_and_identity(key)[0]!r:.200}: {failure.text}"))
 
     def _encode_table(self, table: Table, attempt: int) -> bytes | Failure:
