@@ -28,6 +28,8 @@ class EntryKind(Enum):
     """
     REDELIVERED = "redelivered"
     """The client sent the message again, with a higher attempt number."""
+    MOVED = "moved"
+    """The client took a call out of an instance's queue, to start it elsewhere. `detail` is that instance's peer id."""
     DELIVERED = "delivered"
     """The result was given to the caller."""
     FAILED = "failed"

@@ -6,7 +6,7 @@ from itertools import repeat
 from typing import Any, Callable
 
 from palm.core.delivery.parts import Part
-from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
+from palm.core.effect import Absorbed, Deliver, Effect, Invoke, Moved, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, Event, Finished, Offered
 from palm.core.message import Direction, Failure, Header, JobId, Status
 from palm.core.overload import decode_overloaded
@@ -15,6 +15,7 @@ from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.sim.history import OVERLOADED, Entry, EntryKind
 from palm.sim.kernel import Clock
 from palm.wire.failure import decode_failure
+from palm.wire.metadata import without_moves
 
 MAX_FAILURE_CHARACTERS = 300
 _new = tuple.__new__
@@ -225,8 +226,12 @@ class ClientInstrument:
                 self._record_deliveries(effect)
             if type(effect) is Send and effect.batch.attempts is not None:
                 job = self._recorder.name_of(effect.batch.header.job)
-                for sequence, attempt in zip(effect.batch.sequences, effect.batch.attempts, strict=True):
+                attempts = without_moves(effect.batch).attempts or ()
+                for sequence, attempt in zip(effect.batch.sequences, attempts, strict=False):
                     self._recorder.add(EntryKind.REDELIVERED, job, sequence, attempt=attempt)
+            elif type(effect) is Moved:
+                job = self.numbers.get(effect.number, "")
+                self._recorder.add(EntryKind.MOVED, job, effect.sequence, detail=effect.source)
             elif type(effect) is Deliver and effect.statuses is not None and not effect.emitted:
                 self._record_failures(effect)
             elif type(effect) is Absorbed:

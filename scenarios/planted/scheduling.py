@@ -38,6 +38,14 @@ BUGS = (
         "a job gets no turn while a more urgent one has messages",
         {"load/priority": "custom"},
     ),
+    # -- moving queued calls -------------------------------------------------------------------------------------------
+    Planted(
+        "free-slots-are-not-offered",
+        "core.server.slot_hints:SlotHints.offer",
+        prepend("return []"),
+        "a call waits behind another client's call while other instances are idle",
+        {"load/queued-calls": "latency"},
+    ),
     # -- affinity ------------------------------------------------------------------------------------------------------
     Planted(
         "keys-hashed-modulo",

@@ -41,7 +41,9 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         return f"{job.usage.unconsumed} results are ready, but the caller is not reading them"
     in_flight = [f"{len(job.open_messages)} of {job.sent} messages in flight"] if counts else []
     resent = [f"{job.counts.retries} resent"] if job.counts.retries else []
-    parts = [", ".join(in_flight + resent)] if in_flight or resent else []
+    moved = [f"{len(job.moves)} moved from a busy instance"] if job.moves else []
+    totals = ", ".join(in_flight + resent + moved)
+    parts = [totals] if totals else []
     if job.phase is not None:
         parts.append(f"{job.phase.absorbed} in {job.phase.reduction.partial_count} partial results or in later stages")
     holding_messages = {flight.link for flight in job.timeouts.flights()}

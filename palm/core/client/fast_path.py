@@ -325,6 +325,8 @@ class ClientFastPath:
             job.metadata.pop(batch.sequences[0], None)
         if job.former_holders:
             job.former_holders.pop(batch.sequences[0], None)
+        if job.moves:
+            job.moves.pop(batch.sequences[0], None)
         if job.queue.refusals:
             job.queue.reset_backoff()
         self._policy.review_soon(now)

@@ -33,6 +33,8 @@ class Waiting:
     """The instance on which the function raised an exception for these messages. If possible, the messages are retried
     on a different instance from the one on which they failed.
     """
+    is_move: bool = False
+    """True for a call that has only left an instance's queue, so that sending it does not count as a redelivery."""
 
 
 class SendQueue:

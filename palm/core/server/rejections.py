@@ -69,12 +69,18 @@ class Rejections:
 
     def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
         """Withdraw unstarted messages because their sender has asked for them back."""
-        batches = (
-            (invoke_id, accepted.unfinished)
+        batches = [
+            (invoke_id, accepted)
             for invoke_id, accepted in self._in_flight.batches()
             if accepted.sender == sender and recall.flow in (0, accepted.header.flow) and self.can_return(accepted)
-        )
-        return list(withdrawals(batches, recall))
+        ]
+        if recall.number:
+            return [
+                Withdraw(invoke_id, sequence=recall.sequence)
+                for invoke_id, accepted in batches
+                if accepted.header.job.number == recall.number and recall.sequence in accepted.batch.sequences
+            ]
+        return list(withdrawals(((invoke_id, accepted.unfinished) for invoke_id, accepted in batches), recall))
 
     def can_return(self, accepted: AcceptedBatch) -> bool:
         """Whether the sender could redirect these messages to another instance, so that the earlier stages of the route
