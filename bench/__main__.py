@@ -16,7 +16,7 @@ from bench.figures import Figure
 NAMES = (
     *("shapes", "other_shapes", "word_count", "word_count_keys", "word_count_memory"),
     *("keyed_totals", "keyed_million", "keyed_memory", "sessions", "timers_memory"),
-    *("csv_job", "file_memory", "pydantic_models"),
+    *("everyday", "csv_job", "file_memory", "pydantic_models"),
     *("file_convert", "file_totals", "direct_one_file", "direct_keys", "direct_scale", "direct_slow"),
     *("direct_reads", "file_night", "file_partitions", "partition_memory"),
     *("bucket_jobs", "bucket_tables", "bucket_memory", "distant_tasks"),

@@ -19,6 +19,7 @@ from bench.processes import Fleet
 from bench.table_data import ROWS, Parcels
 
 POOL = "tuned pool"
+DEFAULT_CHUNK = "PALM with the default chunk"
 
 
 class Setup:
@@ -32,9 +33,10 @@ class Setup:
         parcels.write(self._in)
         self._expected = parcels.expected_summary(self._in)
 
-    def start_palm(self, *, direct: bool) -> Callable[[], Measured]:
+    def start_palm(self, *, direct: bool, has_default_chunk: bool = False) -> Callable[[], Measured]:
         workload, workers = self._parcels.workload, Workers(self._fleet, "bench.table_palm:Tables", self._folder)
-        source = {"path": f"{self._in}/*.parquet", "chunk": table_functions.CHUNK_ROWS[workload]}
+        chunk = None if has_default_chunk else table_functions.CHUNK_ROWS[workload]
+        source = {"path": f"{self._in}/*.parquet", "chunk": chunk}
         next_job = workers.start_client(workload, source, {"path": f"{self._out}/{{id}}.parquet"}, direct=direct)
 
         def run() -> Measured:
@@ -81,6 +83,9 @@ def compare(workload: str, share_of_daft: float, *, smoke: bool, rounds: int) ->
         if is_installed("Daft", "daft"):
             peers["Daft"] = setup.start_peer("daft_seconds")
         peers[POOL] = setup.start_peer("pool_seconds")
+        if workload == "wide":
+            with_default = setup.start_palm(direct=True, has_default_chunk=True)
+            peers[DEFAULT_CHUNK] = lambda: with_default().seconds
         for run in [] if smoke else [on_palm, *peers.values()]:
             run()
         direct: list[Measured] = []
@@ -89,8 +94,10 @@ def compare(workload: str, share_of_daft: float, *, smoke: bool, rounds: int) ->
             direct.append(on_palm())
             for peer, on_peer in peers.items():
                 others[peer].append(on_peer())
+    default_seconds = others.pop(DEFAULT_CHUNK, [])
     name, seconds = f"table_{workload}", {"PALM": [job.seconds for job in direct], **others}
     yield among(name, "s", seconds, "Daft", "at most", share_of_daft)
     yield without_target(f"{name}_ceiling", "workers", [job.ceiling for job in direct])
     if workload == "wide":
         yield among(f"{name}_pool", "s", seconds, POOL, "at most", 1.15)
+        yield among(f"{name}_default", "s", seconds | {"PALM": default_seconds}, "Daft", "at most", share_of_daft)

@@ -31,7 +31,7 @@ def test_each_benchmark_is_in_one_table() -> None:
 
 def test_recording_a_figure_keeps_the_others(root) -> None:
     table.record(
-        among("file_convert", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
+        among("everyday_rpc", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
     )
     table.record(compared("stream", "messages/s", [512_345], [300_000], "", lambda *_: True).as_json(), root)
     for page in (table.PAGE, table.README):
