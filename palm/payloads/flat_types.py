@@ -10,18 +10,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
-from datetime import UTC, date, datetime, time, timedelta, timezone
-from decimal import Decimal
 from enum import Enum
 from types import NoneType, UnionType
 from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
-from uuid import UUID
 
 from palm.core.limits import MAX_JSON_RATIO
+from palm.payloads.values import time_class
 
 JSON_CLASSES = (bool, int, float, str)
-TIME_CLASSES = (datetime, time, timedelta)
-"""The classes whose text may have nanoseconds."""
 
 
 class _Scalar(NamedTuple):
@@ -37,17 +33,20 @@ class _Scalar(NamedTuple):
 
 
 _SCALARS = {
-    bool: _Scalar(),
-    int: _Scalar(is_writable="{0}.bit_length() < 64"),
-    float: _Scalar("isfinite({0})"),
-    str: _Scalar(is_writable="len({0}) < {max_chars} and ({0}.isascii() or is_unicode({0}))"),
-    date: _Scalar(),
-    datetime: _Scalar("({0}.tzinfo is None or {0}.tzinfo is UTC or has_plain_offset({0}))"),
-    time: _Scalar("{0}.tzinfo is None"),
-    timedelta: _Scalar("-365 < {0}.days < 365"),  # pydantic writes a longer one in years
-    Decimal: _Scalar("{0}.is_finite()", "len(str({0})) < {max_chars}"),
-    UUID: _Scalar(),
+    "builtins.bool": _Scalar(),
+    "builtins.int": _Scalar(is_writable="{0}.bit_length() < 64"),
+    "builtins.float": _Scalar("isfinite({0})"),
+    "builtins.str": _Scalar(is_writable="len({0}) < {max_chars} and ({0}.isascii() or is_unicode({0}))"),
+    "datetime.date": _Scalar(),
+    "datetime.datetime": _Scalar("({0}.tzinfo is None or has_plain_offset({0}))"),
+    "datetime.time": _Scalar("{0}.tzinfo is None"),
+    "datetime.timedelta": _Scalar("-365 < {0}.days < 365"),  # pydantic writes a longer one in years
+    "decimal.Decimal": _Scalar("{0}.is_finite()", "len(str({0})) < {max_chars}"),
+    "uuid.UUID": _Scalar(),
 }
+"""The classes are named, because this layer may not import modules that read the clock."""
+
+_ZONE_MODULES = frozenset({"datetime", "zoneinfo", "pydantic_core._pydantic_core"})
 
 MAX_CHECKED_ITEMS = 32
 """For a longer list, such as an embedding, the round trip in C is as fast as a check in Python."""
@@ -93,7 +92,7 @@ def flat_type(hint: Any) -> FlatType | None:
         return FlatType(hint, list, is_optional, item) if item and not item.item else None
     if get_origin(member) is Literal and _are_plain_choices(arguments):
         return FlatType(hint, type(arguments[0]), is_optional, choices=arguments)
-    if isinstance(member, type) and (member in _SCALARS or _is_plain_enum(member)):
+    if isinstance(member, type) and (_is_scalar(member) or _is_plain_enum(member)):
         return FlatType(hint, member, is_optional)
     return None
 
@@ -134,8 +133,7 @@ def compile_checks(
     Pass `max_bytes` to keep the values instead of encoding them. The checks then ensure that they can be encoded later
     within that size, and lists are copied.
     """
-    scope = scope | {"isfinite": math.isfinite, "UTC": UTC}
-    scope |= {"has_plain_offset": _has_plain_offset, "is_unicode": _is_unicode}
+    scope = scope | {"isfinite": math.isfinite, "has_plain_offset": _has_plain_offset, "is_unicode": _is_unicode}
     extractions = []
     checks = []
     values = []
@@ -182,7 +180,7 @@ def _check_of(field: FlatType, variable: str, max_chars: int | None, scope: dict
         if max_chars is not None:
             conditions.append(str(all(len(str(member.value)) < max_chars for member in field.cls)))
     else:
-        scalar = _SCALARS[field.cls]
+        scalar = _SCALARS[_name_of(field.cls)]
         conditions.append(scalar.is_exact.format(variable))
         if max_chars is not None:
             conditions.append(scalar.is_writable.format(variable, max_chars=max_chars))
@@ -201,6 +199,15 @@ def _list_conditions(item: FlatType, variable: str, max_chars: int | None, scope
     return [f"len({variable}) <= {max_items}", f"{variable}_has_valid_items({variable})"]
 
 
+def _is_scalar(cls: type) -> bool:
+    is_simulated = time_class(cls) not in (None, cls)  # it has the name of the real class, but needs a decoding hook
+    return _name_of(cls) in _SCALARS and not is_simulated
+
+
+def _name_of(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
 def _is_plain_enum(cls: type) -> bool:
     """Whether this is an enum without `_missing_`, which would run for a bad value. `Flag` has one too."""
     if not issubclass(cls, Enum) or any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
@@ -214,8 +221,7 @@ def _are_plain_choices(values: Any) -> bool:
 
 def _has_plain_offset(moment: Any) -> bool:
     """Whether the time has a standard kind of zone, and an offset of whole minutes, as RFC 3339 requires."""
-    zone_class = type(moment.tzinfo)
-    if zone_class is not timezone and zone_class.__module__ not in ("zoneinfo", "pydantic_core._pydantic_core"):
+    if type(moment.tzinfo).__module__ not in _ZONE_MODULES:
         return False
     offset = moment.utcoffset()
     return not (offset.seconds % 60 or offset.microseconds)

@@ -21,7 +21,7 @@ import msgspec
 import msgspec.inspect
 
 from palm.payloads import marks
-from palm.payloads.flat_types import TIME_CLASSES, compile_checks, dataclass_fields, flat_type
+from palm.payloads.flat_types import compile_checks, dataclass_fields, flat_type
 from palm.payloads.json_times import NEEDS_TRUNCATION, truncate_times
 from palm.payloads.numpy_codec import holds_array
 from palm.payloads.pydantic.codec import is_model, model_encoder, wants_pydantic
@@ -170,7 +170,7 @@ def object_decoder(hints: Mapping[str, Any], required: Collection[str]) -> Calla
     types = [flat_type(hint) for hint in hints.values() if hint not in (Any, dict, list)]
     if None in types or any(name.startswith("_") for name in hints):
         return None
-    has_times = any(found and found.scalar_class in TIME_CLASSES for found in types)
+    has_times = any(found and time_class(found.scalar_class) for found in types)
     # Only a TypedDict keeps the order of the keys, and only a Struct refuses unknown ones.
     read = msgspec.json.Decoder(TypedDict("Members", dict(hints), total=False)).decode  # type: ignore[operator]  # made at run time
     keys: list[Any] = [(name, msgspec.Raw) if name in required else (name, msgspec.Raw, None) for name in hints]

@@ -1,0 +1,108 @@
+"""The shortcuts for flat types give the same bytes, values and errors as the general code."""
+
+import enum
+import json
+from dataclasses import make_dataclass
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from typing import Literal
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+from hypothesis import given
+from hypothesis import strategies as st
+
+from palm.payloads.codecs import codec_of
+from palm.payloads.flat_types import compile_checks, dataclass_fields, flat_type
+from palm.payloads.pydantic.codec import _Codec
+from palm.runtime.user_code.declarations.rpc import Parameters
+
+Size = enum.Enum("Size", {"SMALL": "s", "LARGE": "l"})
+ZONES = st.sampled_from([None, ZoneInfo("Europe/Paris"), *(timezone(timedelta(seconds=s)) for s in (0, 30, -3600))])
+VALUES = {
+    bool: st.booleans(),
+    int: st.integers(),
+    float: st.floats(),
+    str: st.text(st.characters()) | st.sampled_from(["\ud800", '"b":', "\0" * 3000]),
+    date: st.dates(),
+    datetime: st.builds(datetime.replace, st.datetimes() | st.sampled_from([datetime.min, datetime.max]), tzinfo=ZONES),
+    time: st.times(timezones=ZONES),
+    timedelta: st.timedeltas() | st.timedeltas(timedelta(-366), timedelta(366)),
+    Decimal: st.decimals(),
+    UUID: st.uuids(),
+    Size: st.sampled_from(Size),
+    Literal[1, 2]: st.integers(0, 2),
+}
+MAX_BYTES = 12_000
+KEEPS = "def generated(record): {extractions}; return {checks}"
+
+
+@st.composite
+def cases(draw):
+    """Generate a flat hint, some values of its type, and one of any type."""
+    hint, values = draw(st.sampled_from(list(VALUES.items())))
+    if draw(st.booleans()):
+        hint, values = list[hint], st.lists(values, max_size=2)
+    if draw(st.booleans()):
+        hint = hint | None
+    return hint, [*draw(st.lists(values, min_size=4, max_size=4)), None, draw(st.one_of(*VALUES.values()))]
+
+
+def outcome(function, value):
+    try:
+        return repr(function(value))
+    except (TypeError, ValueError) as error:
+        return type(error), str(error)
+
+
+@given(cases())
+def test_flat_dataclass_is_encoded_as_with_a_round_trip(case):
+    hint, values = case
+    flat = make_dataclass("Row", [("a", hint)])
+    general = make_dataclass("Row", [("a", hint)], namespace={"__post_init__": lambda row: None})
+    may_keep = compile_checks(KEEPS, dataclass_fields(flat), {}, max_bytes=MAX_BYTES)
+    encode_flat, encode_general = codec_of(flat).encode, codec_of(general).encode
+
+    for value in values:
+        assert outcome(encode_flat, flat(value)) == outcome(encode_general, general(value))
+        if may_keep(flat(value)):
+            assert len(encode_general(general(value))) <= MAX_BYTES
+
+
+@given(cases())
+def test_flat_model_gets_the_same_marks(case):
+    hint, values = case
+    validators = {"check": pydantic.field_validator("a")(lambda value: value)}
+    model = pydantic.create_model("Row", a=(hint, ...), b=(int, 0), __validators__=validators)
+    flat, general = _Codec(model, "result"), _Codec(model, "result")
+    general._has_exact_fields = None
+
+    assert flat._has_exact_fields is not None
+    for value in values:
+        row = model.model_construct(a=value)
+        assert outcome(flat.encode, row) == outcome(general.encode, row)
+
+
+@given(cases(), st.sampled_from(["a", "ba", "ab", "b", "ac"]))
+def test_arguments_are_decoded_at_once_in_the_order_of_the_payload(case, names):
+    hint, values = case
+    flat, general = (Parameters(lambda a, b=0: None, [hint, hint], "f", "value") for _ in range(2))
+    general._decode_at_once = None
+
+    assert flat._decode_at_once is not None
+    for value in [*values, "2024-01-01T23:59:59.9999999"]:
+        payload = json.dumps(dict.fromkeys(names, msgspec.to_builtins(value))).encode()
+        assert outcome(flat.decode, payload) == outcome(general.decode, payload)
+
+
+def test_enum_that_runs_code_for_unknown_values_is_not_flat():
+    class Lenient(enum.Enum):
+        OTHER = "other"
+
+        @classmethod
+        def _missing_(cls, value):
+            return cls.OTHER
+
+    assert flat_type(Lenient) is None
