@@ -167,6 +167,7 @@ class Job:
         result_hint = {"return": Iterator[self.result_class] if self.yields else self.result_class}
 
         def takes_record(server, row):
+            record_call(self.name, row.id, list(getattr(row, "__dict__", ())))
             return run({name: getattr(row, name) for name in hints})
 
         def takes_arguments(self, id, *, c0, c1, c2, c3):
@@ -188,7 +189,7 @@ class Job:
     def write_input(self, folder):
         """Files 2 and 4 have unusual cells, and the rows of files 3 and 4 have unusual results."""
         folder.mkdir(parents=True)
-        columns = self.random.sample(self.columns, len(self.columns))
+        columns = self.random.choice([self.columns, self.columns, self.columns[::-1]])
         for number, count in enumerate(FILE_ROWS):
             rows = [
                 {"id": 100 * number + index} | {column.name: self.cell(column, number) for column in columns}

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, is_dataclass
 from functools import cached_property
 from types import GenericAlias, NoneType
 from typing import Any, Callable, Iterator, Sequence
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from palm.connectors.files.formats.block import ColumnRows
 from palm.direct.worker.ranges import Rows
@@ -106,19 +106,33 @@ class FlatFunction:
         if self._is_rpc and not self.payload_fields.keys() >= set(records.names):
             return None
         try:
+            if not (self._is_rpc or self._has_field_order(records) or self._has_exact_classes(records)):
+                return None
             return [self._column_of(records, name) for name in self.payload_fields]
         except (ValueError, KeyError, RecursionError):  # a value is invalid, or is missing and has no plain default
             return None
 
+    def _has_field_order(self, records: ColumnRows) -> bool:
+        """Whether `vars` of each decoded row has the order of the fields. It has the columns, and then the defaults."""
+        present = [name for name in records.names if name in self.payload_fields]
+        if present != list(self.payload_fields)[: len(present)]:
+            return False
+        return not any(name in self._defaults and UnsetType in _classes_in(records, name) for name in present[:-1])
+
+    def _has_exact_classes(self, records: ColumnRows) -> bool:
+        """Whether no cell needs decoding. Such rows have had the order of the fields in every release."""
+        return all(
+            field.cls in JSON_CLASSES and not field.choices and _classes_in(records, name) == {field.cls}
+            for name, field in self.payload_fields.items()
+        )
+
     def _column_of(self, records: ColumnRows, name: str) -> Sequence[Any]:
         if name not in records.names:
             return [self._defaults[name]] * len(records)
-        index = records.names.index(name)
-        cells = records.columns[index]
+        cells = records.columns[records.names.index(name)]
         field = self.payload_fields[name]
-        known = records.classes[index]
-        classes = set(map(type, cells)) if known is None else {known}
-        if msgspec.UnsetType in classes:
+        classes = _classes_in(records, name)
+        if UnsetType in classes:
             default = self._defaults[name]
             values = iter(self._decode_cells(name, [cell for cell in cells if cell is not UNSET]))
             return [default if cell is UNSET else next(values) for cell in cells]
@@ -150,9 +164,16 @@ class FlatFunction:
         return "; ".join(statements)
 
 
+def _classes_in(records: ColumnRows, name: str) -> set[type]:
+    """Return the classes of a column's cells. Raises ValueError if there is no such column."""
+    index = records.names.index(name)
+    known = records.classes[index]
+    return set(map(type, records.columns[index])) if known is None else {known}
+
+
 def _record_fields(hint: Any) -> Fields:
     """Return the fields of a flat dataclass without validation, and none for any other hint."""
-    if not isinstance(hint, type) or wants_pydantic(hint):
+    if not (isinstance(hint, type) and is_dataclass(hint)) or wants_pydantic(hint):
         return {}
     if hint.__new__ is not object.__new__:  # it has a base class such as `dict`
         return {}

@@ -20,6 +20,7 @@ from palm.direct.worker.flat_functions import FlatFunction
 from palm.direct.worker.outcomes import FLAT, Outcome
 from palm.direct.worker.ranges import Rows
 from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.codecs import is_iterator_hint
 from palm.payloads.flat_types import Fields, compile_checks
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import options_of
@@ -27,6 +28,9 @@ from palm.runtime.user_code.declarations.type_hints import with_codec
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results.routing import MAX_RESULTS_BYTES
 from palm.runtime.user_code.runner import Runner
+
+MAX_YIELDED_BYTES = 1 << 20
+"""The bound on a yielded result that is kept. A low one lets a row keep many without adding up their sizes."""
 
 _CALL_SOURCE = """
 def generated(payload):
@@ -131,6 +135,8 @@ class FlatRunner:
         flat = self._flat
         instance = self._bypass.instance
         max_bytes = self._outcomes.config.max_payload_bytes
+        if is_iterator_hint(flat.result_hint):
+            max_bytes = min(max_bytes, MAX_YIELDED_BYTES)
         max_results = min(MAX_PARTS, MAX_RESULTS_BYTES // max_bytes)  # so many cannot exceed a limit
         scope = flat.scope() | {
             "__name__": __name__,  # so that users' tracebacks omit the generated frame
@@ -166,7 +172,7 @@ def _row_class(*names: str) -> Any:
 
 
 def _encode_rest(
-    fields: Fields, encode: Function, cells: list[Any], record: Any, generator: Generator[Any, None, None]
+    fields: Fields, encode: Callable[[Any], Any], cells: list[Any], record: Any, generator: Generator[Any, None, None]
 ) -> Iterator[Any]:
     """Yield all encoded results of a generator that has yielded the results in `cells`, and then `record`."""
     with closing(generator):

@@ -289,6 +289,8 @@ class RangeReader:
             records += block.records
         if self._constants:
             records = add_columns(records, self._constants, self.options.select)
+        if lines and lines == list(consecutive := range(lines[0], lines[0] + len(lines))):
+            return Block(consecutive, records)  # their messages can share their metadata
         return Block(lines, records)
 
     def _checked(self, records: Sequence[bytes | Unreadable]) -> Sequence[bytes | Unreadable]:

@@ -7,9 +7,10 @@ Import this module only after `import_pyarrow` has succeeded.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import chain
 from types import NoneType
-from typing import Any
+from typing import Any, Callable
 
 import msgspec
 import pyarrow.compute
@@ -39,7 +40,7 @@ def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
     if vectors:
         return _parse_with_vectors(lines, schema, declared, vectors)
     patterns = [_pattern_of(field, declared.get(field.name)) for field in schema]
-    if not patterns or None in patterns or (pyarrow.float64() in schema.types and _may_be_rounded(lines)):
+    if not patterns or None in patterns or _may_be_rounded(lines, schema):
         return None
     as_read = pyarrow.schema(map(_as_read, schema, patterns))
     try:
@@ -118,14 +119,26 @@ def _cast(column: Any, arrow_type: Any) -> Any:
     return column.cast(arrow_type)
 
 
-def _may_be_rounded(lines: bytes) -> bool:
-    """Whether the rows may have a number with more digits than its float."""
-    if not has_long_number(lines):
+def _may_be_rounded(lines: bytes, schema: Any) -> bool:
+    """Whether a column of floats may have a number with more digits than its float."""
+    names = [field.name for field in schema if field.type == pyarrow.float64()]
+    if not names or not has_long_number(lines):
         return False
     try:
+        if all(map(str.isidentifier, names)):  # msgspec refuses some other names
+            lines = _encode_lines(_decoder_of(msgspec.Raw, *names)(lines))
+            return _encode_lines(_decoder_of(Any, *names)(lines)) != lines
         return _encode_lines(_decode_lines(lines)) != lines
     except (ValueError, RecursionError):
         return True
+
+
+@lru_cache(maxsize=64)
+def _decoder_of(hint: Any, *names: str) -> Callable[[bytes], list[Any]]:
+    """Return a decoder of JSON Lines that creates objects only for these columns."""
+    renamed = {f"cell_{index}": name for index, name in enumerate(names)}
+    cells = msgspec.defstruct("Cells", [(cell, hint, None) for cell in renamed], rename=renamed, gc=False)
+    return msgspec.json.Decoder(cells).decode_lines
 
 
 def _is_plain(column: Any, pattern: str | None) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
-from typing import Any, Callable, Mapping, NamedTuple, Sequence
+from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence
 
 import msgspec
 
@@ -40,6 +40,9 @@ class ColumnRows(Sequence[bytes]):
 
     def __len__(self) -> int:
         return len(self.columns[0])
+
+    def __iter__(self) -> Iterator[bytes]:
+        return map(msgspec.json.Encoder().encode, map(self.record_class, *self.columns))
 
     def __getitem__(self, index: Any) -> Any:
         cells = [column[index] for column in self.columns]

@@ -211,6 +211,8 @@ def folder_tables(
     schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
     if stored is not None:
         schema = extended(stored, schema)
+    elif (tables := _parse_settled(lines, schema, types)) is not None:
+        return schema, tables
     written = written_schema(schema)
     return schema, [table_of(written, *batch) for batch in typed_batches(parts, types)]
 
