@@ -22,7 +22,7 @@ NAMES = (
     *("bucket_jobs", "bucket_tables", "bucket_memory", "distant_tasks"),
     *("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames", "float_lists"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
-    *("many_clients", "worker_costs", "large_cluster"),
+    *("many_clients", "queued_calls", "worker_costs", "large_cluster"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
@@ -45,7 +45,7 @@ SLOW = (
         "table_ordinary",
         "bucket_tables",
     ),
-    *("shared_server", "scale_out", "overload", "sick_worker"),
+    *("shared_server", "scale_out", "overload", "sick_worker", "queued_calls"),
 )
 """The benchmarks that have one round by default, because it takes most of a minute."""
 

@@ -1,7 +1,7 @@
 """The latency of calls from 100 separate clients to 50 simulated workers, for two kinds of server.
 
 The calls take 0.1 to 0.3 s, and arrive at random times, at a rate that keeps 70% of the workers busy. A client of a
-`RegisteredServer` does not see the others' calls, whereas the leader of a `ButterflyServer` has them all in one queue.
+`RegisteredServer` moves its queued calls, whereas the leader of a `ButterflyServer` has them all in one queue.
 """
 
 from __future__ import annotations

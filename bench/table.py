@@ -139,6 +139,7 @@ ROWS = {
     "sick_worker": Row("sick_worker", "One broken worker of three, with two retries"),
     "many_clients_p50": Row("many_clients", "Median latency of a 0.2 s function at 70% load"),
     "many_clients_p99": Row("many_clients", "The p99 latency of the same calls"),
+    "queued_calls_p99": Row("queued_calls", "The p99 latency with 12 real clients and 12 workers"),
 }
 
 HEADLINES = {

@@ -22,6 +22,7 @@ function pluralize(count, singular, plural = `${singular}s`) {
 const EVENT_TEXT = {
   "sent": () => "sent by the client",
   "redelivered": row => `sent again by the client, as attempt ${row.attempt}`,
+  "moved": () => "taken out of a queue, to start at another instance",
   "delivered": () => "result delivered to the caller",
   "failed": () => "ended as failed",
   "expired": () => "ended as expired: its deadline passed",
