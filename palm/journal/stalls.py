@@ -27,10 +27,17 @@ POLL_INTERVAL_S = 0.25
 _SESSIONS = "pg_stat_activity AS session JOIN pg_locks USING (pid) WHERE datname = current_database()"
 _IS_LABEL = "locktype = 'advisory' AND objsubid = 2 AND mode = 'ShareLock'"
 _IS_HIDDEN = "session.state IS NULL"  # from a role that lacks the privileges of the session's login role
+_IS_OF_THIS_JOURNAL = (  # labels are global to a database, but each of its schemas can have a journal
+    "pid NOT IN (SELECT pid FROM pg_locks JOIN pg_class ON oid = relation WHERE pid IS NOT NULL "
+    "AND relname IN ('palm_jobs', 'palm_tasks') AND NOT pg_table_is_visible(oid))"
+)
 # A COPY looks silent even while its rows arrive, and PALM sends none.
 _IS_IN_REQUEST = "session.state = 'active' AND wait_event = 'ClientRead' AND query !~* '^[[:space:]]*copy'"
 _SILENCE_S = f"CASE WHEN {_IS_IN_REQUEST} THEN CAST(extract(epoch FROM now() - state_change) AS FLOAT) END"
 """How long a session has waited for the rest of a request, or NULL. Each statement renews `state_change`."""
+
+_SET_LABEL = "SELECT pg_try_advisory_xact_lock_shared(?, ?)"
+_LIMIT_LOCK_WAITS = "CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', ?, true) END"
 
 log = logging.getLogger("palm.journal")
 
@@ -69,11 +76,11 @@ def job_label(namespace: str, name: str) -> Label:
         "AND (pid, relation) IN (SELECT pid, relation FROM pg_locks WHERE mode = 'AccessShareLock')"
     )
     unlabelled = _search(updates_job, [namespace, name], may_end=is_palms)
-    return Label(keys, f"the job {name!r}", [_search(_has_label(keys)), unlabelled])
+    return Label(keys, f"the job {name!r}", [_search(f"{_has_label(keys)} AND {_IS_OF_THIS_JOURNAL}"), unlabelled])
 
 
-def table_label(job_name: str, table: str) -> Label:
-    keys = _key("table", table), _key("job", job_name)
+def table_label(job_token: str, table: str) -> Label:
+    keys = _key("table", table), _key("job", job_token)  # jobs of other journals can have the same name
     # A writer without this label may be an owner with release 0.9.0, but also another job, so it is only reported.
     writes_table = (
         f"{_IS_IN_REQUEST} AND application_name = current_setting('application_name') AND mode = 'RowExclusiveLock' "
@@ -102,14 +109,21 @@ class LabelledWriter:
         self._label = label
         self._interruptions = int(takes_over)
         self._handled_interruptions = 0
+        self._uses_labels = database.dialect == "postgresql"
 
     @contextmanager
-    def transaction(self) -> Iterator[Transaction]:
+    def transaction(self, *, limits_lock_waits: bool = False) -> Iterator[Transaction]:
+        """A caller without a timeout needs `limits_lock_waits`, because a session can also stall after the check.
+
+        The transaction then fails if it waits `MAX_SILENCE_S` for a lock, and the next one checks again.
+        """
         self.clear_stalls()
         try:
             with self._database.transaction() as tx:
-                if self._database.dialect == "postgresql":
-                    tx.defer("SELECT pg_try_advisory_xact_lock_shared(?, ?)", self._label.keys)
+                if self._uses_labels and limits_lock_waits:
+                    tx.defer(f"{_SET_LABEL}, {_LIMIT_LOCK_WAITS}", [*self._label.keys, f"{MAX_SILENCE_S:g}s"])
+                elif self._uses_labels:
+                    tx.defer(_SET_LABEL, self._label.keys)
                 yield tx
         except JournalError as error:
             if error.reason == "unavailable":
@@ -128,6 +142,7 @@ class LabelledWriter:
         watch = _Watch(self._database, self._label.subject)
         deadline = time.monotonic() + TIMEOUT_S.get()
         awaited = watch.check(self._label.searches)
+        self._uses_labels = watch.is_supported
         while awaited:
             # Even a shorter timeout must leave a request the time to count as stalled.
             if time.monotonic() >= deadline and not any(session.may_be_in_request for session in awaited):
@@ -135,6 +150,10 @@ class LabelledWriter:
             time.sleep(POLL_INTERVAL_S)
             transactions = {session.transaction for session in awaited}
             awaited = [session for session in watch.check(self._label.searches) if session.transaction in transactions]
+
+
+def is_lock_timeout(error: JournalError) -> bool:
+    return getattr(error.__cause__, "sqlstate", None) == "55P03"
 
 
 class DeadDispatchers:
@@ -159,7 +178,8 @@ class DeadDispatchers:
         if any(not is_hidden or xid in earlier for xid, is_hidden in suspects):
             is_dead = "CAST(classid AS BIGINT) = ? AND CAST(objid AS BIGINT) <> ALL(CAST(? AS BIGINT[]))"
             alive_keys = [_key("dispatcher", dispatcher) for dispatcher in alive]
-            self._watch.check([_search(f"{_IS_LABEL} AND {is_dead}", [self._namespace_key, alive_keys])])
+            condition = f"{_IS_LABEL} AND {is_dead} AND {_IS_OF_THIS_JOURNAL}"
+            self._watch.check([_search(condition, [self._namespace_key, alive_keys])])
 
 
 class _Session(NamedTuple):
@@ -187,6 +207,8 @@ class _Watch:
     def __init__(self, database: Database, subject: str) -> None:
         self._database = database
         self._subject = subject
+        self.is_supported = True
+        """False once the server or role has turned out to lack advisory locks, or the views that show them."""
         self._seen_since: dict[str, float] = {}
         self._reported: set[tuple[str, str]] = set()
 
@@ -199,13 +221,15 @@ class _Watch:
         return [session for session in sessions.values() if not self._settle(session, now)]
 
     def _find(self, searches: Sequence[Statement]) -> dict[str, _Session]:
+        probe = _SET_LABEL, [_key("probe", ""), 0]
         try:
             with self._database.transaction() as tx:  # not `read`, which fails if a pooler sends it to a standby
-                results = tx.commit_batch(searches)
+                _, *results = tx.commit_batch([probe, *searches])
         except JournalError as error:
             if error.reason == "unavailable" or error.statement_index is None:  # as for a refused login
                 raise
             log.warning("cannot look for stalled sessions that lock %s: %s", self._subject, error)
+            self.is_supported = False
             return {}
         sessions: dict[str, _Session] = {}
         for rows in results:

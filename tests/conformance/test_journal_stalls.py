@@ -108,6 +108,55 @@ def test_stream_finishes_after_it_stalls_in_a_write(shop, url, tmp_path, caplog,
     assert "ended the stalled PostgreSQL session" in caplog.text
 
 
+def test_table_ends_a_session_that_stalls_after_the_takeover(shop, url, tmp_path) -> None:
+    """The previous owner begins one more write before it notices the takeover."""
+
+    class Sales(palm.Table):
+        def open(self, job) -> None:
+            super().open(job)
+            label = stalls.table_label(job.token, "sales")
+            sessions.append(Session(url, f"{lock(label.keys)}; INSERT INTO sales VALUES (0)"))
+
+    sessions: list[Session] = []
+    sql(url, "CREATE TABLE sales (id BIGINT PRIMARY KEY)")
+    with palm.Client(shop.endpoint, journal=str(tmp_path / "journal.db")) as client, ThreadPoolExecutor() as threads:
+        run = threads.submit(client.run, "job", range(5), "shop.sell", into=Sales("sales", url=url))
+        wait_until(lambda: sessions, 30, str)
+        with closing(sessions[0]):
+            assert run.result(30).ledger.delivered == 5
+            assert not sessions[0].commit()
+
+
+def test_table_waits_quietly_for_a_long_lock_of_another_program(shop, postgres_url, tmp_path, caplog) -> None:
+    long_waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND now() - query_start > '1 s'"
+    sql(postgres_url, "CREATE TABLE sales (id BIGINT PRIMARY KEY)")
+    with palm.Client(shop.endpoint, journal=str(tmp_path / "journal.db")) as client, ThreadPoolExecutor() as threads:
+        with psycopg.connect(postgres_url) as migration:
+            migration.execute("LOCK sales IN SHARE MODE")
+            run = threads.submit(client.run, "job", range(5), "shop.sell", into=palm.Table("sales", url=postgres_url))
+            wait_until(lambda: sql(postgres_url, long_waits), 30, str)
+        assert run.result(30).ledger.delivered == 5
+    assert "retrying" not in caplog.text
+
+
+@pytest.mark.parametrize("database", ["journal", "other"])
+def test_job_does_not_wait_for_its_namesake_in_another_schema(shop, postgres_url, tmp_path, database: str) -> None:
+    def run(schema: str) -> int:
+        url = f"{postgres_url}?options=-csearch_path%3D{schema}"
+        journal = url if database == "journal" else str(tmp_path / f"{schema}.db")
+        with palm.Client(shop.endpoint, journal=journal, timeout=120) as client:
+            return client.run("job", range(5), "shop.sell", into=palm.Table("sales", url=url)).ledger.delivered
+
+    long_waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND now() - query_start > '0.5 s'"
+    sql(postgres_url, "CREATE SCHEMA north; CREATE SCHEMA south; CREATE TABLE north.sales (id BIGINT PRIMARY KEY)")
+    with ThreadPoolExecutor() as threads, psycopg.connect(postgres_url) as migration:
+        migration.execute("LOCK north.sales IN SHARE MODE")
+        blocked = threads.submit(run, "north")
+        wait_until(lambda: sql(postgres_url, long_waits), 30, str)
+        assert threads.submit(run, "south").result(30) == 5
+    assert blocked.result() == 5
+
+
 def test_job_reconnects_behind_a_pooler_that_sends_reads_to_a_standby(shop, replicated_postgres, caplog) -> None:
     primary, standby = replicated_postgres
     settings = ["backend_hostname1 = '127.0.0.1'", f"backend_port1 = {standby}"]
@@ -356,11 +405,12 @@ def test_wait_for_a_transaction_that_is_not_in_a_request_ends_with_the_timeout(p
         assert owner.execute("SELECT 1").fetchall() == [(1,)]
 
 
-def test_role_that_cannot_read_the_locks_still_writes(postgres_url, caplog) -> None:
+@pytest.mark.parametrize("denied", ["pg_locks", "FUNCTION pg_try_advisory_xact_lock_shared(int, int)"])
+def test_role_that_cannot_use_labels_still_writes(postgres_url, caplog, denied: str) -> None:
     role = f"role_{uuid.uuid4().hex}"
     create_job(postgres_url)
     sql(postgres_url, f"CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
-    sql(postgres_url, "REVOKE ALL ON pg_locks FROM PUBLIC")
+    sql(postgres_url, f"REVOKE ALL ON {denied} FROM PUBLIC")
     take_over(f"{postgres_url}?options=-crole%3D{role}")
     assert "cannot look for stalled sessions" in caplog.text
 
