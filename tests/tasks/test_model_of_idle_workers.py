@@ -197,6 +197,22 @@ def test_task_joins_no_other_while_a_worker_is_idle(seed: int) -> None:
     assert has_joined == [False] * 30
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_worker_that_is_added_to_busy_ones_gets_the_next_tasks(seed: int) -> None:
+    with threaded_fleet(7, seed) as (fleet, has_joined):
+        fleet.sim.crash("work[6]")
+        fleet.sim.run(20)
+        for _ in range(6):
+            fleet.add("busy", 60)
+            fleet.sim.run(0.1)
+        fleet.sim.restart("work[6]")
+        fleet.sim.run(6.7)
+        for index in range(8):
+            fleet.add(str(index), 0)
+            fleet.sim.run(0.5)
+    assert has_joined == [False] * 14
+
+
 @pytest.mark.parametrize("busy", [0, 5, 9, 10])
 def test_partly_busy_workers_need_no_more_time_or_transactions(busy: int) -> None:
     def add(index: int) -> None:

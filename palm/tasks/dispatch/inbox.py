@@ -75,7 +75,10 @@ class Inbox:
         own = dispatchers[self._dispatcher]
         of_server = {id: member for id, member in dispatchers.items() if member.server == own.server}
         functions = set(own.claimable or ())
-        self._peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
+        peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
+        if self._dispatcher in self._busy and set(peers).difference(self._peers):
+            self.repeat_status()  # a new dispatcher takes all the others for idle
+        self._peers = peers
         self._busy &= dispatchers.keys()
         self.is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
         self._wave_ns = max(MIN_WAVE_NS, RECEIPT_ROUND_TRIPS * round_trip_ns)
@@ -92,7 +95,7 @@ class Inbox:
         return f"{notices.HANDLED} {status} {self._dispatcher}"
 
     def repeat_status(self) -> None:
-        """Call this if the last notice from `take_status` may not have been sent."""
+        """Call this if the last notice from `take_status` may not have reached every dispatcher."""
         self._announced_status = ""
 
     def _mark(self, dispatcher: str, is_busy: bool) -> None:
