@@ -18,6 +18,9 @@ SLOW_STAGE_S = 0.5
 WARN_AFTER_S = 10.0
 """For how long a function that declares no concurrency may limit a stream with a backlog before a warning says so."""
 
+MAX_EVENTS_PER_KEY = 3
+"""A batch with more is limited by its few keys, because the events of a key run one after another."""
+
 
 class Concurrency:
     """The concurrency of a route's stages, summed over the instances that the client knows at the time.
@@ -63,7 +66,7 @@ class Concurrency:
         """Call this after `of_slowest_stage`, with the size of the next batch."""
         if not has_backlog:
             self._limited_s = 0.0
-        elif self._undeclared and batch_limit < partitions.MAX_PARTITIONS:  # a stateful stage runs no more at once
+        elif self._undeclared and _could_run_more_at_once(changes, batch_limit):
             self._limited_s += max(changes.seconds_by_stage.values())
         if self._limited_s >= WARN_AFTER_S and not self._has_warned:
             self._has_warned = True
@@ -78,6 +81,12 @@ class Concurrency:
         engine = core.run_steps(core.connect)
         links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
         return [link.instance for link in links]
+
+
+def _could_run_more_at_once(changes: Changes, batch_limit: int) -> bool:
+    seconds = changes.seconds_by_stage
+    state_count = changes.state_count_by_stage.get(max(seconds, key=seconds.__getitem__), inf)
+    return batch_limit < partitions.MAX_PARTITIONS and batch_limit <= MAX_EVENTS_PER_KEY * state_count
 
 
 def _may_have_rate(description: Description) -> bool:

@@ -102,6 +102,7 @@ class PageRunner:
         """Tell the sender the page's size and failures."""
         self.last_timer_us = page.last_timer_us
         changes.step_count = page.step_count
+        changes.state_count_by_stage[self._index] = len(page.keys)
         changes.size_bytes += sum(len(key.state or b"") + STATE_OVERHEAD_BYTES for key in page.keys.values())
         changes.size_bytes += sum(len(entry.payload) for entry in taken)
         changes.patience_s = inf  # a later stage cannot postpone a result that has no message

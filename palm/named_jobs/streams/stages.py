@@ -103,6 +103,7 @@ class Changes:
     step_count: int = 0
     """The number of events and timers that the last timed stage has run."""
     seconds_by_stage: dict[int, float] = field(default_factory=dict)
+    state_count_by_stage: dict[int, int] = field(default_factory=dict)
 
     def write(self, tx: Transaction) -> None:
         for write in self.writes:
@@ -650,6 +651,7 @@ class _StatefulServer:
         if windows and self._has_json_windows and types.is_untyped_stage(self._index, is_windowed=True):
             _restore_window_digits(events, windows, before, after, types.source)
         changes.writes.append(partial(self._save, before, after))
+        changes.state_count_by_stage[self._index] = len(after)
         changes.size_bytes += sum(map(len, filter(None, after.values()))) + STATE_OVERHEAD_BYTES * len(after)
         return results
 

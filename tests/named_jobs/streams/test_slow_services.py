@@ -163,6 +163,20 @@ def test_job_warns_once_if_an_undeclared_concurrency_limits_it(caplog, kind, ser
     assert caplog.text.count("no concurrency is declared for slow.update:") == warns
 
 
+@pytest.mark.parametrize("kind", ["keyed", "timed"])
+def test_job_does_not_blame_the_concurrency_if_it_has_few_keys(caplog, kind) -> None:
+    """The events of a key run one after another, whatever the function declares."""
+
+    class TwoKeys(server_of(kind, PooledService(0.1))):
+        def key(self, event: int) -> int:
+            return event % 2
+
+    with simulate(TwoKeys, name="slow") as sim:
+        sim.client().run("job", range(400), "slow.update")
+        assert sim.now > 20
+    assert "concurrency" not in caplog.text
+
+
 @pytest.mark.parametrize("failing_share", [0.1, 0.5, 0.75, 1])
 def test_batches_grow_despite_failures_that_their_size_does_not_cause(failing_share) -> None:
     size = BatchSize()
