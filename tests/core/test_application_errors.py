@@ -125,6 +125,18 @@ def test_message_is_the_text_however_a_subclass_sets_it():
     assert str(Default("sold")) == "sold"
 
 
+def test_message_that_is_passed_to_the_constructor_wins_over_a_subclasses_text():
+    class Refused(ApplicationError):
+        def __init__(self, body):
+            super().__init__("gone")
+            self.text = body
+
+    class Derived(ApplicationError):
+        text = property(str)
+
+    assert str(Refused("private")) == str(copy.copy(Refused("private"))) == str(Derived("gone")) == "gone"
+
+
 def test_only_client_error_statuses_are_allowed():
     known = {status for status in HTTPStatus if status // 100 == 4}
     tried = [*range(600), "404", 404.0, True]
