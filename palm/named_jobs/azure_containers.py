@@ -8,6 +8,7 @@ lacks this record matches any container.
 from __future__ import annotations
 
 import re
+from operator import contains
 
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack
@@ -40,10 +41,11 @@ def as_stored(description: str) -> str:
 
 
 def are_same(known: list[str], current: list[str]) -> bool:
-    """Whether a job's descriptions match those of a run."""
-    return known in (current, list(map(as_stored, current)))
+    """Whether a job's descriptions match those of a run. A subclass of `Files` may have reworded its own."""
+    forms = [(description, as_stored(description), without_container(description)) for description in current]
+    return len(known) == len(current) and all(map(contains, forms, known))
 
 
 def save_descriptions(tx: Transaction, job: int, source: str, sinks: list[str]) -> None:
-    if any(map(container_in, [source, *sinks])):
+    if any(map(_IN_URL.search, [source, *sinks])):
         JobRecords(job, RecordKind.DESCRIPTIONS).put(tx, pack(Descriptions(source, sinks)))

@@ -18,7 +18,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
-from palm.named_jobs.azure_containers import as_stored
+from palm.named_jobs.azure_containers import without_container
 from palm.named_jobs.incremental import LastRun, load_last_run
 from palm.named_jobs.job_records import join_sql, value_sql
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
@@ -400,7 +400,8 @@ def _info_of(row: Row, now: float) -> JobInfo:
     route, sinks = json.loads(route), json.loads(sinks)
     if descriptions is not None:
         full_source, sinks = unpack(descriptions)
-        source = full_source + source.removeprefix(as_stored(full_source))  # a continued job has a suffix
+        suffix = without_container(source).removeprefix(without_container(full_source))  # that of a continued job
+        source = full_source + suffix
     merging = merging.decode() if merging and state == "running" else ""
     if share is not None and not sent and state != "finished":  # files that cannot be read are not counted as left
         share = 0

@@ -75,6 +75,23 @@ def test_job_writes_the_same_path_in_two_containers(client, file, replace):
     assert numbers_in("shop") == numbers_in("web") == [1]
 
 
+def test_job_without_a_container_continues_if_a_subclass_rewords_its_description(client):
+    class Orders(Files):
+        def describe(self):
+            return super().describe().replace("Files", "Orders")
+
+    class AsReleased(Orders):
+        def describe(self):
+            return super().describe().replace("shop@", "")
+
+    def run(kind, container):
+        return client.run("job", kind(f"abfss://{container}@account/in/*.jsonl", incremental=True), "rows.same")
+
+    assert [run(kind, "shop").ledger.sent for kind in (AsReleased, Orders, Orders)] == [1, 1, 1]
+    with pytest.raises(JobChanged):
+        run(Orders, "web")
+
+
 def test_description_has_the_container_but_no_credentials():
     kept = {"shop@": "shop@", "$web@": "$web@", "ann:secret@": "", "c2VjcmV0==@": "", "shop@secret@": ""}
     for start, user in product(["abfs://", "abfss://", "az://", "zip://*.csv::abfss://"], kept):
