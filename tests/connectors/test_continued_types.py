@@ -34,6 +34,9 @@ class Prices(palm.RegisteredServer):
     def frame(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame
 
+    def reindexed(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame.dropna(axis="columns").reindex(columns=frame.columns)
+
     def table(self, table: pa.Table) -> pa.Table:
         return table
 
@@ -126,6 +129,14 @@ def test_only_tables_get_narrow_floats(nights, function, expected):
     nights.load(0, 0.5, "float32")
     for price in 1, 2:
         assert nights.load(1, price, function).equals(pa.chunked_array([[price]], expected))
+
+
+def test_floats_that_have_never_had_a_value_are_not_inherited(nights, tmp_path):
+    pq.write_table(pa.table({"price": pa.nulls(1, pa.int64())}), tmp_path / "in-0.parquet")
+    nights.run(0, "reindexed")
+    assert pq.read_table(tmp_path / "lake")["price"].type == pa.float64()
+    for price in 5, 2**53 + 1:
+        assert nights.load(1, price, "reindexed").equals(pa.chunked_array([[price]], "int64"))
 
 
 def test_job_that_is_corrected_before_its_first_row_keeps_the_floats(nights):

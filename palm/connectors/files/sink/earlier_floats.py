@@ -12,7 +12,7 @@ import pyarrow
 
 from palm.connectors.files.formats.arrow_columns import has_part, with_floats_of
 from palm.connectors.files.formats.parquet_writer import load_schema, schema_key
-from palm.connectors.files.formats.table_schema import Schema, cast_exactly, written_schema
+from palm.connectors.files.formats.table_schema import Schema, cast_exactly
 from palm.connectors.files.job_files import folder_of, url_in
 from palm.errors import ResultRejected
 from palm.named_jobs.azure_containers import without_container
@@ -33,7 +33,7 @@ def inherit_floats(job: JobContext, url: str) -> Schema:
             return load_schema(stored)
         for earlier in find_by_tokens(tx, job.earlier_tokens, job.journal.now()):
             for serialized in filter(None, _load_schemas(tx, earlier, url)):
-                schema = written_schema(load_schema(serialized))
+                schema = load_schema(serialized)  # a provisional float has the null type here, and settles nothing
                 fields |= {field.name: field for field in schema if has_part(field.type, pyarrow.types.is_floating)}
     floats = pyarrow.schema(fields.values())
     with job.journal.transaction() as tx:
