@@ -185,6 +185,8 @@ def _check_of(field: FlatType, variable: str, max_chars: int | None, scope: dict
         if max_chars is not None:
             conditions.append(scalar.is_writable.format(variable, max_chars=max_chars))
     check = " and ".join(filter(None, conditions))
+    if field.cls is float:  # as in `max(0, price)`; a float holds such an integer exactly
+        check += f" or type({variable}) is int and {variable}.bit_length() <= 53"
     return f"({check} or {variable} is None)" if field.is_optional else f"({check})"
 
 
