@@ -32,6 +32,7 @@ _MISREAD = {
 """For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
 _HARMLESS = {int: b"0123456789\n-", float: b"0123456789\n.", Decimal: b"0123456789\n.", bool: b"01\ntruefals"}
 """For each type, characters in which `_MISREAD` cannot match. Checking for others is ten times as fast as searching."""
+_NUMERALS = b"0123456789."
 _THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
 
 # A cell's shape has 0 for each digit. A column has few different shapes, so matching them takes no time.
@@ -88,6 +89,16 @@ class ColumnConverter:
         if self._checked_texts:
             self._check_texts(cells, columns)
         return columns
+
+    def find_words(self, cells: list[Any]) -> set[int]:
+        """Return the indexes of the rows that have a word, such as "n/a", in a column of numbers."""
+        indexes: set[int] = set()
+        for parser, column in zip(self.parsers, cells, strict=True):
+            if parser.number_class in (None, bool) or not "".join(column).encode("ascii", "replace").strip(_NUMERALS):
+                continue
+            words = {cell for cell in column if not cell[-1:].isdigit()} - parser.nulls
+            indexes.update(index for index, cell in enumerate(column) if cell in words)
+        return indexes
 
     def _mark_nulls(self, cells: list[Any], texts: list[str]) -> list[list[str | None]]:
         """Return the rows with None for each null that has no quotes, or nothing if no null has any."""

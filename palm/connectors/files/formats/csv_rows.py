@@ -12,7 +12,7 @@ from collections import Counter, deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, islice, repeat
+from itertools import chain, compress, islice, repeat
 from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Mapping, Sequence
 
 import msgspec
@@ -78,6 +78,7 @@ class CsvRows:
     Attributes:
         types: The types to which columns are converted.
         decisions: The conclusions so far, which other readers of the file may share.
+        line_chars: The mean length of the file's first lines.
         may_survey: Whether `read` may make a pass through the file. Otherwise it raises SurveyNeeded.
     """
 
@@ -111,6 +112,7 @@ class CsvRows:
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
         deque(islice(text, skip_lines), maxlen=0)
         self._skip_lines = skip_lines
+        self.line_chars = len(text.sample) // max(1, len(sample)) + 1
         self.delimiter = (
             delimiter
             or "\t" * is_tsv
@@ -164,7 +166,7 @@ class CsvRows:
         if columns := self._split_plainly("".join(lines), len(lines)):
             if payloads := self._convert_plainly(columns, lines):
                 return Block(line_numbers, payloads)
-            return Block.of(self._convert_in_parts(line_numbers, [*zip(*columns, strict=True)], lines))
+            return self._convert_around_words(line_numbers, columns, lines)
         if rows := self._split_whole_lines(lines):
             return Block.of(self._convert(line_numbers, rows, lines))
         self._pending_lines += lines
@@ -231,6 +233,19 @@ class CsvRows:
         if Unreadable not in map(type, rows) and (payloads := self._convert_plainly([*zip(*rows, strict=True)], texts)):
             return dict(zip(numbers, payloads, strict=True))
         return self._convert_in_parts(numbers, rows, texts)
+
+    def _convert_around_words(self, numbers: Sequence[int], cells: list[Any], texts: list[str]) -> Block:
+        """Encode rows of which some are invalid. The usual cause is a word in place of a number, so try that first."""
+        rows = list(zip(*cells, strict=True))
+        with_words = self._converter.find_words(cells)
+        if not with_words:
+            return Block.of(self._convert_in_parts(numbers, rows, texts))
+        is_usual = [index not in with_words for index in range(len(rows))]
+        usual_numbers = list(compress(numbers, is_usual))
+        records = self._convert(usual_numbers, list(compress(rows, is_usual)), list(compress(texts, is_usual)))
+        for index in with_words:
+            records[numbers[index]] = self._convert_carefully(numbers[index], rows[index], texts[index])
+        return Block(numbers, [records[number] for number in numbers])
 
     def _convert_in_parts(
         self, numbers: Sequence[int], rows: list[Any], texts: list[str]
