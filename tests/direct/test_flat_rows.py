@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
@@ -12,8 +13,11 @@ import pytest
 
 import palm
 from palm import Files
-from palm.direct.worker import outputs
+from palm.direct.worker import flat_rows, outputs, ranges
+from palm.direct.worker.flat_functions import FlatFunction
+from palm.runtime.client.observer import observe
 from tests.direct.test_direct_jobs import rows_in, write_orders
+from tests.direct.test_monitoring import watch
 
 
 @dataclass
@@ -68,13 +72,19 @@ class Parcel:
     labels: list[str]
 
 
+@dataclass
+class Shipment:
+    count: int
+    price: str
+    size: int
+
+
 class Packing(palm.RegisteredServer):
     max_payload_bytes = 2 << 20
 
-    @palm.rpc
-    def pack(self, count: int, price: Decimal | None = None, size: int = 1) -> Iterator[Parcel]:
-        for number in range(count):
-            yield Parcel(UUID(int=number), price, ["x" * size])
+    def pack(self, shipment: Shipment) -> Iterator[Parcel]:
+        for number in range(shipment.count):
+            yield Parcel(UUID(int=number), Decimal(shipment.price) if shipment.price else None, ["x" * shipment.size])
 
 
 class GuardedPacking(Packing):
@@ -97,7 +107,7 @@ def test_yielded_results_skip_json_once_the_schema_is_settled(sim, monkeypatch):
     monkeypatch.setattr(outputs, "BATCH_ROWS", 1)
     monkeypatch.setattr(outputs, "encode_cells", lambda *given: encoded.extend(given[1]) or encode_cells(*given))
 
-    run_packing(sim, Packing, "1,1.5,\n", "2,,\n0,,\nmany,,\n1,2.5,2\n")
+    run_packing(sim, Packing, "1,1.5,1\n", "2,,1\n0,,1\n1,2.5,2\n")
 
     table = pyarrow.parquet.read_table(sim.folder / "out")
     assert table["price"].to_pylist() == [1.5, None, None, 2.5]
@@ -105,7 +115,7 @@ def test_yielded_results_skip_json_once_the_schema_is_settled(sim, monkeypatch):
 
 
 def test_flat_results_keep_the_limits_on_their_number_and_size(sim):
-    run = run_packing(sim, Packing, "300,,\n65537,,\n1,,3000000\n")
+    run = run_packing(sim, Packing, "300,,1\n65537,,1\n1,,3000000\n")
 
     too_many, too_large = (str(failure.error) for failure in run.failures())
     assert "more than 65536 results" in too_many and "over the limit" in too_large
@@ -114,6 +124,76 @@ def test_flat_results_keep_the_limits_on_their_number_and_size(sim):
 
 
 def test_middleware_runs_for_flat_rows(sim):
-    [failure] = run_packing(sim, GuardedPacking, "1,,\n").failures()
+    [failure] = run_packing(sim, GuardedPacking, "1,,1\n").failures()
 
     assert "closed" in str(failure.error)
+
+
+@dataclass
+class Discount:
+    amount: float
+
+
+class Pricing(palm.RegisteredServer):
+    @palm.rpc
+    def discount(self, id: int) -> Discount:
+        return Discount(max(0, id - 1.5))
+
+    def slow(self, message: bytes) -> None:
+        time.sleep(1)
+
+
+@pytest.fixture
+def bypassed(monkeypatch):
+    """The size of each block that has skipped the scheduler. Rows take a real worker's path, and are not traced."""
+    sizes = []
+    run = flat_rows.FlatRunner._run
+
+    def observed(self, runner, rows, *others):
+        sizes.append(len(rows.lines))
+        return run(self, runner, rows, *others)
+
+    monkeypatch.setattr(FlatFunction, "wrap_method", lambda self, wrap: None)
+    monkeypatch.setattr(flat_rows.FlatRunner, "_run", observed)
+    return sizes
+
+
+def run_pricing(sim, rows, slow_messages=0, **options):
+    sim.serve(Pricing, name="shop", allow_files=[sim.folder], service_s=0)
+    (sim.folder / "in.csv").write_text("id\n" + "".join(f"{id % 3}\n" for id in range(rows)))
+    caller = sim.client()
+    caller.submit(caller.job([b""] * slow_messages, "shop.slow"))
+    into = Files(sim.folder / "out/{id}.parquet")
+    sim.client().run("job", Files(sim.folder / "in.csv"), "shop.discount", into=into, direct=True, **options)
+    return pyarrow.parquet.read_table(sim.folder / "out")["amount"].to_pylist()
+
+
+def test_short_rows_do_not_make_long_blocks(sim, bypassed, monkeypatch):
+    """All results of a block are in memory at once."""
+    monkeypatch.setattr(ranges, "COLUMN_ROWS", 20)
+    run_pricing(sim, 300)
+    assert sum(bypassed) == 300 and max(bypassed) < 40
+
+
+def test_integer_in_a_float_field_skips_json(sim, bypassed, monkeypatch):
+    monkeypatch.delattr(outputs.Outputs, "_write_encoded")
+    assert repr(run_pricing(sim, 3)) == "[0.0, 0.0, 0.5]"
+
+
+@pytest.mark.parametrize("options", [{"slow_messages": 400}, {"priority": -1}])
+def test_rows_that_need_fair_turns_wait_in_the_scheduler(sim, bypassed, options):
+    assert len(run_pricing(sim, 300, **options)) == 300
+    assert not bypassed and sim.now < 60
+
+
+def test_timeline_shows_the_json_of_rows_that_need_decoding(sim):
+    run_pricing(sim, 1)
+    [execution] = [execution for execution in sim.timeline.executions if execution.function == "shop.discount"]
+    assert '{"id":0}' in execution.payload
+
+
+def test_running_row_counts_as_in_flight(sim):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder], service_s=100)
+    write_orders(sim.folder / "in.csv", 1)
+    [instance] = watch(sim, "shop.bill", 10).operate(observe).instances
+    assert [counts.name for counts in instance.functions if counts.in_flight] == ["bill"]

@@ -10,9 +10,6 @@ BLOCK_NS = 200_000_000
 MAX_GROWTH = 8
 """The factor by which a block can be larger than the one before, because a few rows say little about the rest."""
 
-MIN_BLOCK_CHARS = 4096
-SHORT_ROW_CHARS = 16
-
 
 class BlockSize:
     """Follows the time that a function spends on each row. `min_rows` keep the function busy.
@@ -37,11 +34,6 @@ class BlockSize:
             return None
         rows_per_block = self._min_rows * self._stats.count * BLOCK_NS // max(1, self._stats.run_time_ns)
         return max(self._min_rows // 2, rows_per_block)
-
-    def max_chars(self) -> int:
-        """Return how much text to read by column, so that a slow function does not collect many large results."""
-        rows_per_block = self._stats.count * BLOCK_NS // max(1, self._stats.run_time_ns)
-        return max(MIN_BLOCK_CHARS, SHORT_ROW_CHARS * rows_per_block)
 
     def next_rows(self, max_rows: int) -> int:
         ended = self._stats.count - self._seen_count

@@ -108,9 +108,12 @@ class Bypass:
         # The simulator gives each item of an executor the time of one message, so a slice has one row there.
         self.is_slice_over = self.instance.invoker.context.begins is not None
         timer = self._host.call_at(self._host.now() + SLICE_NS, self._end_slice)
+        stats = self.instance.invoker.stats_of[self._function]
+        stats.in_flight += 1
 
         def on_end(_: list[None]) -> None:
             timer.cancel()
+            stats.in_flight -= 1
             call.has_ended = True
             self._signal.set()
 
@@ -127,6 +130,7 @@ class Bypass:
             self.instance.count_rows(rows, len(failures) - count_answers(failures))
             stats.in_flight += rows
             stats.run_time_ns += took_ns
+            stats.max_latency_ns = max(stats.max_latency_ns, took_ns)  # the mean would hide one slow row
             stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // rows, now)
             stats.record_ends([b""] * (rows - len(failures)), None, took_ns // rows, now)
 

@@ -44,9 +44,8 @@ def flat_function(function: Function, name: str) -> FlatFunction | None:
     if not payload_fields:
         return None
     flat = FlatFunction(name, takes_payload, method, payload_fields)
-    needs_decoding = options.rpc or any(field.cls not in JSON_CLASSES for field in payload_fields.values())
     # With JSON on both sides, the gain would not be worth leaving the scheduler.
-    return flat if flat.result_fields or not needs_decoding else None
+    return flat if flat.result_fields or not flat.needs_decoding else None
 
 
 class FlatFunction:
@@ -56,6 +55,8 @@ class FlatFunction:
         method: Takes the decoded payload, and calls the user's method.
         decode: Decodes one payload in the ordinary way.
         takes_columns: Whether `call_source` is equivalent to these two.
+        needs_decoding: Whether its rows are never plain.
+        is_traced: Whether a simulation records the calls. Its timeline shows JSON, except for plain rows.
         result_hint: The method's return hint.
         result_class: The class of the results that it returns or yields.
         result_fields: The fields of that class if it is flat too, and otherwise empty.
@@ -69,6 +70,10 @@ class FlatFunction:
         self.result_fields = _record_fields(self.result_class)
         self.payload_fields = payload_fields
         self._is_rpc = options_of(method).rpc
+        self.needs_decoding = self._is_rpc or any(
+            field.cls not in JSON_CLASSES or field.choices for field in payload_fields.values()
+        )
+        self.is_traced = False
         self._payload_class = payload_hints[0]
         self._rpc_method = method
         # A decorator can see the order of the arguments, and which are missing.
@@ -80,7 +85,16 @@ class FlatFunction:
 
     def wrap_method(self, wrap: Callable[[Function], Function]) -> None:
         self.method = wrap(self.method)
-        self.takes_columns = not self._is_rpc
+        self.is_traced = True
+        self.takes_columns = not self.needs_decoding
+
+    def are_plain(self, rows: Rows) -> bool:
+        """Whether the rows are held by column, and each field of the dataclass has cells of exactly its class."""
+        records = rows.records
+        if self.needs_decoding or not isinstance(records, ColumnRows):
+            return False
+        fields = self.payload_fields.items()
+        return all(name in records.names and _classes_in(records, name) == {field.cls} for name, field in fields)
 
     def call_source(self, cells: list[str]) -> str:
         """Return statements for `scope` that call the method with an expression for each field, and set `value`."""
@@ -95,6 +109,8 @@ class FlatFunction:
 
     def payloads_of(self, rows: Rows) -> Iterator[Any] | None:
         """Return the dataclass of each row, or None if each row needs to be decoded."""
+        if self.is_traced and not self.are_plain(rows):
+            return None
         columns = self.columns_of(rows)
         return None if columns is None else self._payloads(columns)
 
@@ -106,7 +122,8 @@ class FlatFunction:
         if self._is_rpc and not self.payload_fields.keys() >= set(records.names):
             return None
         try:
-            if not (self._is_rpc or self._has_field_order(records) or self._has_exact_classes(records)):
+            # Plain rows have had the order of the fields in every release.
+            if not (self._is_rpc or self._has_field_order(records) or self.are_plain(rows)):
                 return None
             return [self._column_of(records, name) for name in self.payload_fields]
         except (ValueError, KeyError, RecursionError):  # a value is invalid, or is missing and has no plain default
@@ -118,13 +135,6 @@ class FlatFunction:
         if present != list(self.payload_fields)[: len(present)]:
             return False
         return not any(name in self._defaults and UnsetType in _classes_in(records, name) for name in present[:-1])
-
-    def _has_exact_classes(self, records: ColumnRows) -> bool:
-        """Whether no cell needs decoding. Such rows have had the order of the fields in every release."""
-        return all(
-            field.cls in JSON_CLASSES and not field.choices and _classes_in(records, name) == {field.cls}
-            for name, field in self.payload_fields.items()
-        )
 
     def _column_of(self, records: ColumnRows, name: str) -> Sequence[Any]:
         if name not in records.names:

@@ -82,8 +82,11 @@ class FlatRunner:
         self._columns: list[Any] = []
         """The columns of the block that is running."""
 
-    def run_block(self, rows: Rows) -> list[Outcome]:
+    def run_block(self, rows: Rows) -> list[Outcome] | None:
         """Implements `Shortcut`."""
+        # For plain rows, the scheduler would take several times as long as the rest of the job.
+        if self._prefers_scheduler() and not self._flat.are_plain(rows):
+            return None
         indexes = list(range(len(rows.lines)))
         columns = self._flat.columns_of(rows)
         if columns is not None:
@@ -96,6 +99,10 @@ class FlatRunner:
         readable = [index for index in indexes if type(records[index]) is not Unreadable]
         outcomes = iter(self._run(self._record_runner, rows, readable, records))
         return [record if type(record) is Unreadable else next(outcomes) for record in records]
+
+    def _prefers_scheduler(self) -> bool:
+        has_priority = self._bypass.turn.message.effect.batch.header.effective_priority != 0
+        return self._flat.is_traced or has_priority or self._bypass.instance.scheduler.is_main_thread_contended()
 
     def _run(self, runner: Runner, rows: Rows, indexes: list[int], payloads: list[Any]) -> list[Outcome]:
         invocation = self._bypass.invocation_for(rows)

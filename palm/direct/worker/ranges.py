@@ -39,8 +39,11 @@ from palm.payloads.table_codec import UnencodedTable, encode_table
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
 """The most rows that pass to the function at once, or their text if it is read by column. Both suit a CPU's cache."""
 
+COLUMN_ROWS = 4096
+"""About the most rows that are read by column. However short they are, their results or failures may be large."""
+
 DEADLINE_ROWS = 64
-"""The same if rows have a deadline, because it also counts the time that they wait behind the others of their block."""
+"""The most rows if they have a deadline, because it also counts their wait behind the others of their block."""
 
 
 @dataclass(slots=True)
@@ -166,10 +169,10 @@ class RangeReader:
                     chunk = self._read_chunk(self.chunk_rows, as_columns)
                     block = Block([chunk.line] * len(chunk.messages), chunk.messages)
                     bundled_rows, ids = max(0, chunk.row_count - 1), chunk.ids
-                elif as_columns and block_size and isinstance(self.reader, CsvRows) and not self._constants:
-                    block = self._read_columns(self.reader, min(self._block_chars, block_size.max_chars()))
+                elif as_columns and isinstance(self.reader, CsvRows) and not self._constants:
+                    block = self._read_columns(self.reader, self._count_after(last_line, block_size, COLUMN_ROWS))
                 else:
-                    block = self._read_records(self._count_after(last_line, block_size), max_bytes)
+                    block = self._read_records(self._count_after(last_line, block_size, BLOCK_ROWS), max_bytes)
             except SurveyNeeded as needed:
                 yield from self._unread_rest(last_line, mark, needed.survey)
                 return
@@ -212,12 +215,12 @@ class RangeReader:
             return bool(self.reader.tell() + 1 >= self.range.stop_line)
         return bool(block.lines[-1] >= self.range.stop_line)
 
-    def _count_after(self, last_line: int, block_size: BlockSize | None) -> int:
+    def _count_after(self, last_line: int, block_size: BlockSize | None, max_rows: int) -> int:
         """Return how many records to read next."""
         lines_to_skip = self.range.start.line - 1 - last_line
         if last_line and lines_to_skip > 0:
             return min(lines_to_skip, BLOCK_ROWS)
-        count = BLOCK_ROWS if self._request.deadline_s is None else DEADLINE_ROWS
+        count = max_rows if self._request.deadline_s is None else DEADLINE_ROWS
         if block_size is not None:
             count = block_size.next_rows(count)
         if self.range.stop_line is not None:  # the bytes after the range are another worker's to download
@@ -257,7 +260,8 @@ class RangeReader:
             offset = byte_offset_of(mark)
         return max(start_offset, min(offset, self.range.stop_offset))
 
-    def _read_columns(self, reader: CsvRows, chars: int) -> Block:
+    def _read_columns(self, reader: CsvRows, count: int) -> Block:
+        chars = min(self._block_chars, count * reader.line_chars)
         block = reader.read_columns(chars, self._request.max_payload_bytes // MAX_JSON_RATIO)
         if isinstance(block.records, ColumnRows):
             self._block_chars = min(2 * self._block_chars, BLOCK_CHARS)
