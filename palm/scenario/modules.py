@@ -17,6 +17,9 @@ from typing import NamedTuple
 
 from palm.sim.user_code.user_files import is_user_file
 
+_LIBRARIES_WITH_REGISTRY = ("prometheus_client", "sqlmodel")
+"""These refuse a second metric or table of one name, so each copy of the user's package gets its own copy of them."""
+
 unloaded_files: set[str] = set()
 """The files of the modules that this process has imported successfully, and then unloaded."""
 
@@ -77,16 +80,17 @@ def add_to_path(modules: Collection[Module]) -> list[str]:
 
 
 def unload(modules: Collection[Module]) -> dict[str, ModuleType]:
-    """Remove the modules that `loaded_with` selects from `sys.modules`, and return them."""
-    unloaded = {name: sys.modules.pop(name) for name in loaded_with(modules)}
+    """Remove the modules that `loaded_with` selects and their registries from `sys.modules`, and return them."""
+    if not modules:
+        return {}
+    libraries = [name for name in sys.modules if _package_of(name) in _LIBRARIES_WITH_REGISTRY]
+    unloaded = {name: sys.modules.pop(name) for name in dict.fromkeys([*loaded_with(modules), *libraries])}
     unloaded_files.update(map(_file_of, unloaded.values()))
     return unloaded
 
 
 def loaded_with(modules: Collection[Module]) -> list[str]:
     """Return the names of the loaded modules in these modules' packages, and in the user's packages next to them."""
-    if not modules:
-        return []
     packages = {_package_of(module.name) for module in modules}
     roots = {module.root for module in modules}
     for name, loaded in list(sys.modules.items()):

@@ -146,3 +146,18 @@ def test_package_that_imports_only_once_gets_advice_that_works(tmp_path, monkeyp
         for _ in range(2):
             assert len(answers(file)) == 4
             sys.modules["kiosk.state"].starts.clear()
+
+
+@pytest.mark.parametrize("library", ["prometheus_client", "sqlmodel"])
+def test_each_run_registers_its_metrics_and_tables_again(tmp_path, monkeypatch, library):
+    """The test's own copy of the library, which is a stand-in, keeps its registry."""
+    write_package(tmp_path / "src")
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / f"site-packages/{library}.py").write_text("names = []")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    monkeypatch.setitem(sys.modules, library, own := ModuleType(library))
+    own.names = ["calls"]
+    with (tmp_path / "src/kiosk/state.py").open("a") as state:
+        state.write(f"import {library} as library\nassert not library.names\nlibrary.names.append('calls')\n")
+    assert answers(write_scenario(tmp_path)) == answers(write_scenario(tmp_path))
+    assert sys.modules[library] is own and own.names == ["calls"]
