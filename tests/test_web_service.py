@@ -60,7 +60,7 @@ def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
     ("command", "summary"),
     [
         ("simulate", "real: main: sent 40  delivered 40"),
-        ("check", "0 errors, 0 questions, 4 accepted. Checked 6 of 6 functions."),
+        ("check", "0 errors, 0 questions, 2 accepted. Checked 6 of 6 functions."),
     ],
 )
 def test_command_for_ci_passes(command, summary, running, tmp_path):

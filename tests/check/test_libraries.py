@@ -163,3 +163,30 @@ def test_instance_that_keeps_a_dropped_connection_is_a_question(check_add):
     body = "connect().execute('INSERT INTO c VALUES (1) ON CONFLICT DO NOTHING')"
     report = check_add(head, body, "--max-runs=50")
     assert (report["errors"], [one["id"] for one in report["questions"]]) == ([], ["shop.add:connection"])
+
+
+@pytest.mark.long
+def test_async_sqlalchemy_pool_has_no_stale_connection(check, tmp_path):
+    require("postgres")
+    (tmp_path / "server.py").write_text("""
+import os, palm, psycopg
+from sqlalchemy.ext.asyncio import create_async_engine
+
+def seed(sim):
+    with psycopg.connect(url := sim.postgres()) as db:
+        db.execute("CREATE TABLE c (n int UNIQUE)")
+    os.environ["URL"] = url.replace("postgresql:", "postgresql+asyncpg:")
+
+class Shop(palm.RegisteredServer):
+    async def on_start(self):
+        self.engine = create_async_engine(os.environ["URL"], isolation_level="AUTOCOMMIT")
+        await (await self.engine.connect()).close()
+
+    @palm.rpc
+    async def add(self) -> None:
+        async with self.engine.connect() as db:
+            await db.exec_driver_sql("INSERT INTO c VALUES (1) ON CONFLICT DO NOTHING")
+""")
+    done = check("server.py", "--json", "--setup", "server:seed", "--only-required")
+    assert (report := done.report), done.stderr
+    assert (report["errors"], report["questions"], report["checked"]) == ([], [], ["add"])

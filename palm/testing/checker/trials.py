@@ -418,10 +418,13 @@ class _Caller:
         if self._script.is_patient and self._is_idle_for(PATIENT_WAIT_S):  # or the wait could not be skipped
             self._sim.run(LONGEST_WAIT_S)
         [retried] = self._call_all([answer.call])
-        has_dropped_connection = any(point.fault in ("refuse", "lose-reply") for point in plan.points)
-        if has_dropped_connection and retried.error and _CLOSED_CONNECTION.search(retried.value):
-            # This would hide what the retry does on a working instance.
-            self._trial.stale_connection = f"{retried.error}: {retried.value}"
+        drops = {point.fault for point in plan.points} & {"refuse", "lose-reply"}
+        if drops and retried.error and _CLOSED_CONNECTION.search(retried.value):
+            # A refusal raises from the transport's `write`, which a real one never does. SQLAlchemy therefore keeps an
+            # asyncpg connection that it would have replaced. A lost reply shows what it really does.
+            if "lose-reply" in drops or "sqlalchemy.dialects.postgresql.asyncpg" not in retried.value:
+                self._trial.stale_connection = f"{retried.error}: {retried.value}"
+            # The closed connection would hide what the retry does on a working instance.
             for instance in list(self._sim.cluster.instances[self._subject.name]):
                 self._sim.restart(instance.name)
             self._sim.let_servers_start()
