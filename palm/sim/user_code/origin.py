@@ -126,7 +126,8 @@ def is_importing() -> bool:
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        if frame.f_code.co_name == "_call_with_frames_removed":
+        # pytest's loader, which imports every package that has a plugin, does not call the first of these.
+        if frame.f_code.co_name in ("_call_with_frames_removed", "_load_unlocked"):
             return True
         if frame.f_globals.get("__name__") == "palm.sim.cluster":
             break  # the caller of a constructor, which may itself be a module that is being imported
