@@ -112,6 +112,7 @@ class RealTestbed:
             await asyncio.to_thread(self._etcd.start_all)
         for slot in [*self._clients, *(slot for group in self.instances.values() for slot in group)]:
             self._fork(slot)
+        await asyncio.sleep(0)  # delivers a Ctrl-C from the lines above, which a call to etcd would swallow
         await self._etcd.wait_until_ready()
         ready = asyncio.gather(*(child.ready.wait() for child in self._started.values()))
         try:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import psycopg
@@ -15,6 +17,7 @@ from palm.errors import ScenarioError
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
+from palm.testbed.etcd import RealEtcd
 from palm.testbed.run import run_real
 from tests.support.real_runs import COMMAND, cheap_processes
 from tests.support.tools import require
@@ -155,3 +158,27 @@ def test_error_of_a_real_set_up_names_its_line(tmp_path):
     read = scenario(tmp_path, {"CREATE TABLE": "CREATE"})
     with pytest.raises(ScenarioError, match=r"(?s)world.services.db: setup: migrate.*SyntaxError.*fixtures.py:\d+"):
         run_real(read, read.file, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("owner", "method"), [(subprocess.Popen, "communicate"), (RealEtcd, "start_all")])
+def test_ctrl_c_during_the_start_ends_the_run_and_leaves_no_files(tmp_path, monkeypatch, request, owner, method):
+    require("postgres")
+    read, original, make_folder, folders = scenario(tmp_path, {}), getattr(owner, method), tempfile.mkdtemp, []
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores the signal
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, handler))
+
+    def recording(*args, **options):
+        folders.append(make_folder(*args, **options))
+        return folders[-1]
+
+    def interrupted(self):
+        monkeypatch.setattr(owner, method, original)
+        signal.raise_signal(signal.SIGINT)
+        return original(self)
+
+    monkeypatch.setattr(tempfile, "mkdtemp", recording)
+    monkeypatch.setattr(owner, method, interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        run_real(read, read.file, 1)
+    assert any("postgres" in folder for folder in folders) and not any(map(os.path.exists, folders))
