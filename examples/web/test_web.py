@@ -63,7 +63,7 @@ def test_each_accepted_order_is_listed(orders):
         stock_adds_up()
 
 
-@explore
+@explore(budget_s=25)  # the default ends before each line has had a fault
 def test_each_order_is_taken_once(sim):
     client = start(sim)
     list(client.map([{"item": "rope"}] * 2, "inventory.order", headers=ANN))
