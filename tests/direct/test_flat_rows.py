@@ -17,6 +17,7 @@ from palm.direct.worker import flat_rows, outputs, ranges
 from palm.direct.worker.flat_functions import FlatFunction
 from palm.runtime.client.observer import observe
 from tests.direct.test_direct_jobs import rows_in, write_orders
+from tests.direct.test_interrupting import interrupt
 from tests.direct.test_monitoring import watch
 
 
@@ -197,3 +198,26 @@ def test_running_row_counts_as_in_flight(sim):
     write_orders(sim.folder / "in.csv", 1)
     [instance] = watch(sim, "shop.bill", 10).operate(observe).instances
     assert [counts.name for counts in instance.functions if counts.in_flight] == ["bill"]
+
+
+@pytest.mark.parametrize("function", ["yields", "polls"])
+def test_row_that_an_interrupted_job_gives_up_is_cancelled(sim, function):
+    class Endless(palm.RegisteredServer):
+        def yields(self, order: Order) -> Iterator[Order]:
+            while True:
+                time.sleep(1)
+                yield order
+
+        def polls(self, order: Order) -> None:
+            while not self.message.cancelled:
+                time.sleep(1)
+
+        def echo(self, message: bytes) -> bytes:
+            return message
+
+    sim.serve(Endless, name="api", allow_files=[sim.folder])
+    write_orders(sim.folder / "in.csv", 1)
+
+    interrupt(sim, f"api.{function}", 5)
+
+    assert sim.client().call("api.echo", b"free", deadline=5) == b"free"

@@ -45,6 +45,7 @@ class Bypass:
         self.instance = instance
         self.turn = turn
         self.is_slice_over = False
+        self._is_closed = False
         self._host = instance.host
         self._function = function
         self._messages = messages
@@ -55,7 +56,7 @@ class Bypass:
     def invocation_for(self, rows: Rows) -> Invocation:
         """Return the record of a block's messages, which `self.message` needs."""
         invoke = self._messages.create(rows, 0, rows.records)
-        return _BlockInvocation(invoke, self.instance.invoker.outcomes, self.turn.message)
+        return _BlockInvocation(invoke, self.instance.invoker.outcomes, self)
 
     def run_in_slices(
         self, rows: Rows, count: int, run_slice: Callable[[list[Any]], None], *, may_give_up: bool = False
@@ -98,7 +99,12 @@ class Bypass:
             raise call.error
         return call.value
 
+    def is_cancelled(self) -> bool:
+        """Whether a running row is no longer needed, because its split was cancelled or has answered without it."""
+        return self._is_closed or self.turn.message.is_cancelled(0)
+
     def close(self) -> None:
+        self._is_closed = True
         self._host.submit(self._count)
 
     # -- on the event loop --------------------------------------------------------------------------------------------
@@ -155,13 +161,13 @@ class _Call:
 
 
 class _BlockInvocation(Invocation):
-    """Messages that no queue knows. They are cancelled when their split is."""
+    """Messages that no queue knows."""
 
-    __slots__ = ("_split",)
+    __slots__ = ("_bypass",)
 
-    def __init__(self, effect: Invoke, outcomes: Outcomes, split: Invocation) -> None:
+    def __init__(self, effect: Invoke, outcomes: Outcomes, bypass: Bypass) -> None:
         super().__init__(effect, outcomes)
-        self._split = split
+        self._bypass = bypass
 
     def is_cancelled(self, index: int) -> bool:
-        return self._split.is_cancelled(0)
+        return self._bypass.is_cancelled()

@@ -48,7 +48,7 @@ def generated(payload):
         cells = []
         for record in value:
             try:
-                if type(record) is Result and len(cells) < max_cells and not is_cancelled(0):
+                if type(record) is Result and len(cells) < max_cells and not is_cancelled():
                     {extractions}
                     if {checks}:
                         cells += ({values},)
@@ -154,7 +154,7 @@ class FlatRunner:
             "decode": flat.decode,
             "encode": self._encode,
             "encode_rest": partial(_encode_rest, flat.result_fields, self._encode),
-            "is_cancelled": self._bypass.turn.message.is_cancelled,
+            "is_cancelled": self._bypass.is_cancelled,
             "kept": self._kept,
             "max_cells": max_results * len(flat.result_fields),
         }
