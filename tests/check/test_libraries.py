@@ -190,3 +190,23 @@ class Shop(palm.RegisteredServer):
     done = check("server.py", "--json", "--setup", "server:seed", "--only-required")
     assert (report := done.report), done.stderr
     assert (report["errors"], report["questions"], report["checked"]) == ([], [], ["add"])
+
+
+@pytest.mark.long
+def test_passlib_keeps_the_backend_that_it_has_loaded(check_add, tmp_path):
+    """Like passlib, this stand-in replaces a class's bases, which a reset of its variables would not undo."""
+    (tmp_path / "site-packages/passlib").mkdir()
+    (tmp_path / "site-packages/passlib/__init__.py").write_text("""
+backend = None
+class Loaded:
+    def hash(self):
+        return backend("secret")
+class Unloaded:
+    def hash(self):
+        global backend
+        backend, Hasher.__bases__ = len, (Loaded,)
+        return self.hash()
+class Hasher(Unloaded): ...
+""")
+    report = check_add("import passlib", "self.store.put('n', b'%d' % passlib.Hasher().hash())", "--only-required")
+    assert report["checked"] == ["add"], report

@@ -12,7 +12,7 @@ from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file
 
 _NAMES = """aiohttp aioredis aiosmtplib aiosqlite anyio asgiref asyncpg backoff boto3 botocore django django_tasks dns
     fakeredis google greenlet grpc h11 httpcore httpx jinja2 loguru lupa msgspec numpy opentelemetry pandas peewee
-    prometheus_client psutil psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis
+    passlib prometheus_client psutil psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis
     requests s3transfer sentry_sdk sortedcontainers sqlalchemy sqlmodel structlog tenacity typing_extensions urllib3
     zmq
     aiohappyeyeballs aiosignal async_timeout certifi charset_normalizer frozenlist hiredis idna jmespath
