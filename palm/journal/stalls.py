@@ -4,7 +4,7 @@ The server's idle timeout does not run between the statements of a pipeline, so 
 is *stalled* once it has waited `MAX_SILENCE_S` for its next statement.
 
 A session's id does not tell whose it is, because poolers share sessions. Each write transaction of a job, a table or a
-dispatcher therefore has a *label*: a shared advisory lock, which blocks nobody and which every role sees in `pg_locks`.
+dispatcher therefore has a *label*: a shared advisory lock, which every role sees in `pg_locks`.
 A process looks only for the labels of work that it takes over, from another process or from its own lost connection.
 """
 
@@ -37,7 +37,11 @@ _SILENCE_S = f"CASE WHEN {_IS_IN_REQUEST} THEN CAST(extract(epoch FROM now() - s
 """How long a session has waited for the rest of a request, or NULL. Each statement renews `state_change`."""
 
 _SET_LABEL = "SELECT pg_try_advisory_xact_lock_shared(?, ?)"
-_LIMIT_LOCK_WAITS = "CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', ?, true) END"
+# The timeout must not outlast this statement: a user's trigger could catch its error, and skip or reject a row.
+_SET_EXCLUSIVE_LABEL = (
+    "SELECT set_config('lock_timeout', ?, true), pg_advisory_xact_lock(?, ?), pg_try_advisory_xact_lock_shared(?, ?), "
+    "set_config('lock_timeout', original, true) FROM current_setting('lock_timeout') AS original"
+)
 
 log = logging.getLogger("palm.journal")
 
@@ -112,18 +116,21 @@ class LabelledWriter:
         self._uses_labels = database.dialect == "postgresql"
 
     @contextmanager
-    def transaction(self, *, limits_lock_waits: bool = False) -> Iterator[Transaction]:
-        """A caller without a timeout needs `limits_lock_waits`, because a session can also stall after the check.
+    def transaction(self, *, exclusive: bool = False) -> Iterator[Transaction]:
+        """A caller without a timeout needs `exclusive`, because a session can also stall after the check.
 
-        The transaction then fails if it waits `MAX_SILENCE_S` for a lock, and the next one checks again.
+        The transaction then begins by waiting for the others with its label. That fails after `MAX_SILENCE_S`, and the
+        retry checks again. The retry itself is not exclusive, so that it can outwait a session that may not be ended.
         """
+        keys = self._label.keys
+        is_retry = self._interruptions != self._handled_interruptions
         self.clear_stalls()
         try:
             with self._database.transaction() as tx:
-                if self._uses_labels and limits_lock_waits:
-                    tx.defer(f"{_SET_LABEL}, {_LIMIT_LOCK_WAITS}", [*self._label.keys, f"{MAX_SILENCE_S:g}s"])
+                if self._uses_labels and exclusive and not is_retry:
+                    tx.defer(_SET_EXCLUSIVE_LABEL, [f"{MAX_SILENCE_S:g}s", *keys, *keys])
                 elif self._uses_labels:
-                    tx.defer(_SET_LABEL, self._label.keys)
+                    tx.defer(_SET_LABEL, keys)
                 yield tx
         except JournalError as error:
             if error.reason == "unavailable":
@@ -150,10 +157,6 @@ class LabelledWriter:
             time.sleep(POLL_INTERVAL_S)
             transactions = {session.transaction for session in awaited}
             awaited = [session for session in watch.check(self._label.searches) if session.transaction in transactions]
-
-
-def is_lock_timeout(error: JournalError) -> bool:
-    return getattr(error.__cause__, "sqlstate", None) == "55P03"
 
 
 class DeadDispatchers:
@@ -221,7 +224,8 @@ class _Watch:
         return [session for session in sessions.values() if not self._settle(session, now)]
 
     def _find(self, searches: Sequence[Statement]) -> dict[str, _Session]:
-        probe = _SET_LABEL, [_key("probe", ""), 0]
+        key = _key("probe", "")
+        probe = f"{_SET_LABEL}, pg_advisory_xact_lock(?, pg_backend_pid())", [key, 0, key]
         try:
             with self._database.transaction() as tx:  # not `read`, which fails if a pooler sends it to a standby
                 _, *results = tx.commit_batch([probe, *searches])

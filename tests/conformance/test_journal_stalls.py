@@ -139,6 +139,17 @@ def test_table_waits_quietly_for_a_long_lock_of_another_program(shop, postgres_u
     assert "retrying" not in caplog.text
 
 
+@pytest.mark.parametrize("timeout", ["0", "7s"])
+def test_table_writes_with_the_lock_timeout_of_its_database(shop, postgres_url, url, tmp_path, timeout: str) -> None:
+    """A trigger with `EXCEPTION WHEN OTHERS` would catch a timeout of PALM's, and skip its work."""
+    [(database,)] = sql(postgres_url, "SELECT current_database()")
+    sql(postgres_url, f"ALTER DATABASE {database} SET lock_timeout = '{timeout}'")
+    sql(url, "CREATE TABLE sales (id BIGINT PRIMARY KEY, timeout TEXT DEFAULT current_setting('lock_timeout'))")
+    with palm.Client(shop.endpoint, journal=str(tmp_path / "journal.db")) as client:
+        client.run("job", range(5), "shop.sell", into=palm.Table("sales", url=url))
+    assert sql(url, "SELECT DISTINCT timeout FROM sales") == [(timeout,)]
+
+
 @pytest.mark.parametrize("database", ["journal", "other"])
 def test_job_does_not_wait_for_its_namesake_in_another_schema(shop, postgres_url, tmp_path, database: str) -> None:
     def run(schema: str) -> int:

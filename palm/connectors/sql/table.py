@@ -18,7 +18,7 @@ from palm.connectors.sql.stored_keys import StoredKeys
 from palm.connectors.sql.table_rows import TableRows
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
-from palm.journal.stalls import LabelledWriter, is_lock_timeout, table_label
+from palm.journal.stalls import LabelledWriter, table_label
 from palm.named_jobs.connector import Connector, JobContext, Output, SentRows
 from palm.named_jobs.isolation import suspect_of, trace_deferred_violation
 from palm.named_jobs.job_journal import CommitsLost
@@ -132,25 +132,15 @@ class Table(Connector):
 
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
-        with self._translating_errors():
-            try:
-                order = self._upsert(output, limits_lock_waits=True)
-            except JournalError as error:
-                if not is_lock_timeout(error):
-                    raise
-                order = self._upsert(output, limits_lock_waits=False)  # a migration may hold its lock for any time
-        order.save(None)  # if the process dies first, the job repeats this output before it writes another
-
-    def _upsert(self, output: Output, *, limits_lock_waits: bool) -> RowOrder:
         writer = self._writer
         assert writer is not None and self._job is not None, "write_in writes to the journal's database"
-        with self._tracing_violations(writer), writer.transaction(limits_lock_waits=limits_lock_waits) as tx:
+        with self._translating_errors(), self._tracing_violations(writer), writer.transaction(exclusive=True) as tx:
             order = self._insert(tx, output, journal_tx=None)
             # The rows are locked now, so a process that takes the job over after this check writes after this one.
             if self._job.check_owner is not None:
                 with self._job.journal.transaction(read_only=True) as journal_tx:
                     self._job.check_owner(journal_tx)
-        return order
+        order.save(None)  # if the process dies first, the job repeats this output before it writes another
 
     def replaces_by_key(self, results: Sequence[bytes]) -> bool:
         """Internal: return whether rows are upserted by `key` or by the primary key."""
