@@ -22,6 +22,11 @@ SHARED_NS = 10_000_000_000
 MAX_OBSERVED = 64
 """The most batches of calls that are observed at once, because each update visits them all."""
 
+MAX_IGNORED, SAMPLE_EVERY = 6, 32
+"""Once this many calls have queued without any client's trying to move one, only a sample is observed. Clients move
+nothing on a starved machine, where the hints' CPU time would only add to the latency.
+"""
+
 MAX_FAILURES = 3
 """After this many failures in a row, no slots are offered. An instance that fails every call is always free."""
 
@@ -36,6 +41,7 @@ class QueueObserver:
         self._hints = SlotHints()
         self._batches: list[AcceptedBatch] = []
         self._shared_until = 0
+        self._ignored = 0
         self._timer: Timer | None = None
         self._is_update_due = False
 
@@ -46,11 +52,19 @@ class QueueObserver:
             return
         if any(other.invoke.batch.header.job.client != client for other in self._run_queue.running):
             self._shared_until = now + SHARED_NS
-        if now < self._shared_until:
+        if now >= self._shared_until:
+            return
+        self._ignored += 1
+        if self._ignored <= MAX_IGNORED or self._hints.watchers or not self._ignored % SAMPLE_EVERY:
             self._batches.append(accepted)
             self._update_soon()
 
+    def on_recalled(self) -> None:
+        """Record that a client is moving a reported call."""
+        self._ignored = 0
+
     def watch(self, client: Peer, request: WatchSlots) -> None:
+        self._ignored = 0
         self._hints.watch(client, request)
         self._update_soon()
 
