@@ -22,7 +22,7 @@ from tests.core.nodes import CLIENT, Client, instance_of
 from tests.support.examples import thinned
 from tests.support.rare_states import reach
 
-WAIT_NS = 200_000_000
+WAIT_NS = 400_000_000
 
 
 @dataclass
@@ -37,7 +37,8 @@ class Worker:
 class World:
     """A real client, whose workers answer only the recalls of single calls. Their frames wait in `in_transit`."""
 
-    def __init__(self, size: int, *, old: int = 0, at_most_once: bool = True) -> None:
+    def __init__(self, size: int, *, old: int = 0, at_most_once: bool = True, wait_ns: int = WAIT_NS) -> None:
+        self.wait_ns = wait_ns
         self.client = Client()
         self.workers: dict[Peer, Worker] = {}
         self.in_transit: list[Event] = []
@@ -74,7 +75,7 @@ class World:
                     self.recall(peer, sequence)
         for peer, worker in self.workers.items():
             calls = {CallId(CLIENT, 1, call.sequences[0]): place > 0 for place, call in enumerate(worker.queue) if call}
-            hints = worker.hints.report({} if worker.is_old else calls, WAIT_NS)
+            hints = worker.hints.report({} if worker.is_old else calls, self.wait_ns)
             hints += worker.hints.offer(int(not worker.queue), self.client.now)
             self.in_transit += [ControlReceived(peer, due.hint) for due in hints]
 
@@ -186,11 +187,12 @@ def test_oldest_call_moves_first_and_is_explained() -> None:
     assert "1 moved from a busy instance" in world.client.node.describe(1, world.client.now)
 
 
-def test_search_asks_few_instances_of_a_large_server() -> None:
-    world = World(100)
+@pytest.mark.parametrize(("wait_ns", "asked"), [(WAIT_NS // 4, 5), (WAIT_NS // 2, 8), (WAIT_NS, 11)])
+def test_search_asks_few_instances_of_a_large_server(wait_ns: int, asked: int) -> None:
+    world = World(100, wait_ns=wait_ns)
     world.call()
     world.settle(100)
-    assert sum(bool(worker.hints.watchers) for worker in world.workers.values()) == 11
+    assert sum(bool(worker.hints.watchers) for worker in world.workers.values()) == asked
 
 
 def test_large_call_stays() -> None:
