@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
+from itertools import cycle
 from uuid import UUID
 
 import pyarrow.parquet
@@ -13,9 +14,10 @@ import pytest
 
 import palm
 from palm import Files
-from palm.direct.worker import flat_rows, outputs, ranges
+from palm.direct.worker import attempt, flat_rows, outputs, ranges
 from palm.direct.worker.flat_functions import FlatFunction
 from palm.runtime.client.observer import observe
+from palm.runtime.scheduler import Scheduler
 from tests.direct.test_direct_jobs import rows_in, write_orders
 from tests.direct.test_interrupting import interrupt
 from tests.direct.test_monitoring import watch
@@ -169,11 +171,27 @@ def run_pricing(sim, rows, slow_messages=0, **options):
     return pyarrow.parquet.read_table(sim.folder / "out")["amount"].to_pylist()
 
 
-def test_short_rows_do_not_make_long_blocks(sim, bypassed, monkeypatch):
+@pytest.mark.parametrize(("module", "limit"), [(ranges, "COLUMN_ROWS"), (attempt, "BLOCK_ROWS")])
+def test_short_rows_do_not_make_long_blocks(sim, bypassed, monkeypatch, module, limit):
     """All results of a block are in memory at once."""
-    monkeypatch.setattr(ranges, "COLUMN_ROWS", 20)
+    monkeypatch.setattr(module, limit, 20)
     run_pricing(sim, 300)
     assert sum(bypassed) == 300 and max(bypassed) < 40
+
+
+def test_unreadable_rows_do_not_keep_blocks_short(sim, bypassed):
+    sim.serve(Pricing, name="shop", allow_files=[sim.folder], service_s=0)
+    (sim.folder / "in.csv").write_text("id\n1\n" + "many\n" * 300)
+    run = sim.client().run("job", Files(sim.folder / "in.csv"), "shop.discount", direct=True)
+    assert run.ledger.failed == 300
+    assert sum(bypassed) == 301 and len(bypassed) < 10
+
+
+def test_results_keep_their_order_if_a_split_switches_to_the_scheduler_and_back(sim, bypassed, monkeypatch):
+    is_contended = cycle([False, True])
+    monkeypatch.setattr(Scheduler, "is_main_thread_contended", lambda self: next(is_contended))
+    assert run_pricing(sim, 300) == [0, 0, 0.5] * 100
+    assert 0 < sum(bypassed) < 300
 
 
 def test_integer_in_a_float_field_skips_json(sim, bypassed, monkeypatch):

@@ -23,7 +23,7 @@ from palm.direct.worker.inputs import SplitInput
 from palm.direct.worker.outcomes import Block, Outcome
 from palm.direct.worker.outputs import Outputs
 from palm.direct.worker.problems import Refused, Step
-from palm.direct.worker.ranges import Rows
+from palm.direct.worker.ranges import BLOCK_ROWS, Rows
 from palm.direct.worker.rest import Rest
 from palm.direct.worker.row_messages import RowMessages
 from palm.direct.worker.shuffle import Shuffle
@@ -170,6 +170,8 @@ class Attempt:
         if flat is not None:
             outputs.flat_fields = flat.result_fields
             shortcut = FlatRunner(bypass, name, flat).run_block
+            if flat.needs_decoding:  # longer blocks hold more results in memory, and speed up only plain rows
+                calls.block_size.max_rows = BLOCK_ROWS
         as_columns = flat.takes_columns if flat else self._takes_unencoded_tables()
         blocks = source.blocks(calls.block_size, as_columns=as_columns)
         self._write(calls.run(blocks, shortcut), outputs, calls, bypass.turn)

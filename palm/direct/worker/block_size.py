@@ -16,9 +16,13 @@ class BlockSize:
 
     The time from one block to the next would include the wait behind other messages. On a busy instance, the blocks
     would then shrink to one row for each turn.
+
+    Attributes:
+        max_rows: A limit in addition to the reader's, or None.
     """
 
     def __init__(self, min_rows: int, stats: FunctionStats) -> None:
+        self.max_rows: int | None = None
         self._min_rows = min_rows
         self._stats = stats
         self._rows = min_rows
@@ -36,6 +40,8 @@ class BlockSize:
         return max(self._min_rows // 2, rows_per_block)
 
     def next_rows(self, max_rows: int) -> int:
+        if self.max_rows is not None:
+            max_rows = min(max_rows, self.max_rows)
         ended = self._stats.count - self._seen_count
         if ended:
             run_time_ns = self._stats.run_time_ns - self._seen_run_time_ns

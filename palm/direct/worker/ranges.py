@@ -42,6 +42,9 @@ BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
 COLUMN_ROWS = 4096
 """About the most rows that are read by column. However short they are, their results or failures may be large."""
 
+UNREADABLE_ROWS = 256
+"""The fewest rows that are read by column after a block without a valid row. Only calls make `BlockSize` grow."""
+
 DEADLINE_ROWS = 64
 """The most rows if they have a deadline, because it also counts their wait behind the others of their block."""
 
@@ -131,6 +134,7 @@ class RangeReader:
         self._file_bytes = file_bytes
         self._request = request
         self._types = types
+        self._min_column_rows = 1
         self._block_chars = BLOCK_CHARS // 4 + 1
         name = file_range.file
         self.reader, self.format = open_reader(
@@ -261,12 +265,15 @@ class RangeReader:
         return max(start_offset, min(offset, self.range.stop_offset))
 
     def _read_columns(self, reader: CsvRows, count: int) -> Block:
-        chars = min(self._block_chars, count * reader.line_chars)
+        chars = min(self._block_chars, max(count, self._min_column_rows) * reader.line_chars)
         block = reader.read_columns(chars, self._request.max_payload_bytes // MAX_JSON_RATIO)
+        self._min_column_rows = 1
         if isinstance(block.records, ColumnRows):
             self._block_chars = min(2 * self._block_chars, BLOCK_CHARS)
         else:  # one unusual row sends its whole block through JSON, so blocks stay small where there are many
             self._block_chars = BLOCK_CHARS // 32 + 1
+            if all(isinstance(record, Unreadable) for record in block.records):
+                self._min_column_rows = UNREADABLE_ROWS
         return block
 
     def _read_chunk(self, chunk_rows: int, is_unencoded: bool) -> chunks.Chunk:
