@@ -13,7 +13,17 @@ from hypothesis import strategies as st
 from palm.core.client.moves import MAX_MOVES
 from palm.core.control import FreeSlots, Queued, WatchSlots
 from palm.core.effect import Effect, Moved, Send, SendControl
-from palm.core.event import BatchReceived, ControlReceived, Event, InstancesListed, InstanceUp, JobSpec, Offered, Opened
+from palm.core.event import (
+    BatchReceived,
+    ControlReceived,
+    Event,
+    InstanceDown,
+    InstancesListed,
+    InstanceUp,
+    JobSpec,
+    Offered,
+    Opened,
+)
 from palm.core.message import Batch, Hello, Peer, Ping, Pong, Recall, Status, Welcome, select_messages
 from palm.core.route import parse_route
 from palm.core.server.slot_hints import CallId, SlotHints
@@ -83,6 +93,7 @@ class World:
         [sequence] = call.sequences
         assert not self.holders(sequence) and not self.runs[sequence], "a call is in two places"
         assert without_moves(call).attempts is None and not without_moves(call).metadata, "a move is visible"
+        assert not (self.workers[peer].is_old and call.attempts), "an earlier release counts a move as an attempt"
         self.sends[sequence] += 1
         assert self.sends[sequence] <= (1 if self.keyed[sequence] else 1 + MAX_MOVES)
         if call.header.at_most_once:
@@ -193,6 +204,23 @@ def test_search_asks_few_instances_of_a_large_server(wait_ns: int, asked: int) -
     world.call()
     world.settle(100)
     assert sum(bool(worker.hints.watchers) for worker in world.workers.values()) == asked
+
+
+@pytest.mark.parametrize("at_most_once", [False, True])
+def test_earlier_release_sees_first_attempt_if_target_leaves_during_a_move(at_most_once: bool) -> None:
+    world = World(2, at_most_once=at_most_once)
+    world.call()
+    old = replace(instance_of("one", 2), slots=(1, 1), offers_slots=False)
+    [target] = set(world.workers) - set(world.holders(0))
+    world.workers[old.peer] = Worker(is_old=True)
+    world.post(InstanceUp(old))
+    world.settle()
+    world.finish(target)
+    while world.in_transit and world.holders(0):
+        world.post(world.in_transit.pop(0))
+    world.post(InstanceDown(peer=target, server="one"))
+    world.settle()
+    assert world.sends[0] == (1 if at_most_once else 2)
 
 
 def test_large_call_stays() -> None:
