@@ -26,7 +26,7 @@ _LIMITED_NAME = re.compile(r'too many connections for (role|database) "([^"]*)"'
 
 
 class Login(NamedTuple):
-    """Where a connection counts against limits. Behind a pooler, it has that address as well as the server's."""
+    """The scope of a connection's limits. Behind a pooler, it has both the pooler's and the server's address."""
 
     hosts: Collection[str]
     ports: Collection[int]
