@@ -131,6 +131,58 @@ def test_only_tables_get_narrow_floats(nights, function, expected):
         assert nights.load(1, price, function).equals(pa.chunked_array([[price]], expected))
 
 
+@settings(max_examples=scaled(15), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@given(
+    begins_empty=st.booleans(),
+    prices=st.lists(st.sampled_from([20, 4.5, 2**53 + 1, -(2**63) + 1]), max_size=4),
+    function=st.sampled_from(["row", "frame", "table"]),
+    shape=st.sampled_from(["%s", "[%s]", '{"net": %s, "count": 1}']),
+    partition_by=st.sampled_from([None, "night"]),
+)
+@example(begins_empty=False, prices=[2**53 + 1, 4.5], function="frame", shape="%s", partition_by="night")
+@example(begins_empty=True, prices=[2**53 + 1, 4.5], function="row", shape="[%s]", partition_by=None)
+@example(begins_empty=True, prices=[4.5, 2**53 + 1], function="table", shape="[%s]", partition_by=None)
+def test_widened_column_stores_every_integer(direct, begins_empty, prices, function, shape, partition_by):
+    with TemporaryDirectory() as name, Simulation(seed=1) as sim:
+        nights = Nights(sim, Path(name), direct)
+        first = nights.load(0, json.loads(shape % 19.99), function, partition_by=partition_by)
+        if begins_empty:
+            nights.load(1, json.loads(shape % "null"), function, partition_by=partition_by)
+        for price in 1, *prices:
+            value = json.loads(shape % price)
+            column = nights.load(1, value, function, partition_by=partition_by)
+            assert column.to_pylist() == [value]
+            assert (column.type == first.type) == (abs(price) < 2**53)
+
+
+@pytest.mark.parametrize("function", ["row", "table"])
+def test_large_integers_change_only_their_own_column_and_cause_a_warning(nights, tmp_path, caplog, function):
+    ids = [0.5, 1, 2**53 + 1, 2**53 + 3]
+    for night, id in enumerate(ids):
+        (tmp_path / f"in-{night}.jsonl").write_text(json.dumps({"id": id, "price": night or 0.5}))
+        nights.run(min(night, 1), function)
+    tables = [pq.read_table(file) for file in tmp_path.glob("lake/*.parquet")]
+    assert sorted(table["id"][0].as_py() for table in tables) == ids
+    assert {table["price"].type for table in tables} == {pa.float64()}
+    assert not any(field.metadata for table in tables for field in table.schema)
+    assert caplog.text.count("the column 'id' has integers that are too large") == 1
+
+
+def test_integers_that_are_too_large_for_narrow_floats_are_stored(nights):
+    nights.load(0, 0.5, "float32")
+    for price, expected in (1, "float32"), (2**24 + 1, "int64"), (2, "float32"):
+        assert nights.load(1, price, "table").equals(pa.chunked_array([[price]], expected))
+
+
+@pytest.mark.parametrize(("first", "second"), [(4.5, 2**53 + 1), (20, "text")])
+def test_other_values_that_do_not_fit_the_floats_are_rejected(nights, tmp_path, first, second):
+    nights.load(0, 0.5)
+    nights.load(1, first)
+    (tmp_path / "in-last.jsonl").write_text(json.dumps({"night": 3, "price": second}))
+    [failure] = nights.run(1).failures()
+    assert "'price' has the type double" in str(failure.error)
+
+
 def test_floats_that_have_never_had_a_value_are_not_inherited(nights, tmp_path):
     pq.write_table(pa.table({"price": pa.nulls(1, pa.int64())}), tmp_path / "in-0.parquet")
     nights.run(0, "reindexed")

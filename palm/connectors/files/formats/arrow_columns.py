@@ -6,6 +6,7 @@ only after `import_pyarrow` has succeeded.
 
 from __future__ import annotations
 
+from base64 import b64decode, b64encode
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Callable
@@ -49,6 +50,14 @@ def is_json_text(field: ArrowField) -> bool:
 
 def text_mark_of(field: ArrowField) -> bytes | None:
     return (field.metadata or {}).get(TEXT_MARK)
+
+
+def encode_type(arrow_type: ArrowType) -> bytes:
+    return b64encode(pyarrow.schema({"": arrow_type}).serialize())  # some readers accept only text as metadata
+
+
+def decode_type(encoded: bytes) -> ArrowType:
+    return pyarrow.ipc.read_schema(pyarrow.py_buffer(b64decode(encoded)))[0].type
 
 
 def completed(known: ArrowType, found: ArrowType) -> ArrowType:

@@ -8,7 +8,6 @@ field's metadata. Import this module only after `import_pyarrow` has succeeded.
 from __future__ import annotations
 
 import io
-from base64 import b64decode, b64encode
 from typing import Any, Container, Mapping
 
 import pyarrow.parquet
@@ -16,6 +15,8 @@ import pyarrow.parquet
 from palm.connectors.files.formats.arrow_columns import (
     ArrowField,
     ArrowType,
+    decode_type,
+    encode_type,
     is_number,
     with_milliseconds,
     with_wide_decimals,
@@ -33,7 +34,7 @@ def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
     """Return the types of those columns of a source's chunk that have one, and are not `known`."""
     fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in known]
     typed = [field for field in map(as_written, fields) if not pyarrow.types.is_null(field.type)]
-    return {field.name: _encode(field.type) for field in typed}
+    return {field.name: encode_type(field.type) for field in typed}
 
 
 def empty_float_field(name: str) -> ArrowField:
@@ -48,14 +49,14 @@ def with_provisional_type(field: ArrowField, source_types: Mapping[str, bytes]) 
         field = field.remove_metadata()
     if not pyarrow.types.is_null(field.type) or field.name not in source_types:
         return field
-    arrow_type = _type_in_results(_decode(source_types[field.name]))
+    arrow_type = _type_in_results(decode_type(source_types[field.name]))
     if was_float and is_number(arrow_type):  # the function may divide integers, and readers would round its results
         arrow_type = pyarrow.float64()
     if _is_text(arrow_type):  # functions often parse text, and readers would turn the later numbers back into text
         return field
     if not _can_hold_nulls(arrow_type):
         return field
-    return field.with_metadata({_PROVISIONAL: _encode(arrow_type)})
+    return field.with_metadata({_PROVISIONAL: encode_type(arrow_type)})
 
 
 def is_provisional(field: ArrowField) -> bool:
@@ -67,7 +68,7 @@ def as_written(field: ArrowField) -> ArrowField:
     if not is_provisional(field):
         return field
     if pyarrow.types.is_null(field.type):
-        return field.with_type(_decode(field.metadata[_PROVISIONAL]))
+        return field.with_type(decode_type(field.metadata[_PROVISIONAL]))
     return field.remove_metadata()  # the function has passed on the note of an input file
 
 
@@ -97,11 +98,3 @@ def _can_hold_nulls(arrow_type: ArrowType) -> bool:
     except (pyarrow.ArrowException, OSError):
         return False
     return True
-
-
-def _encode(arrow_type: ArrowType) -> bytes:
-    return b64encode(pyarrow.schema({"": arrow_type}).serialize())  # some readers accept only text as metadata
-
-
-def _decode(encoded: bytes) -> ArrowType:
-    return pyarrow.ipc.read_schema(pyarrow.py_buffer(b64decode(encoded)))[0].type

@@ -24,6 +24,7 @@ from palm.connectors.files.formats.parquet_encodings import encoding_options
 from palm.connectors.files.formats.row_groups import row_groups
 from palm.connectors.files.formats.table_schema import Schema as Schema
 from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, written_schema
+from palm.connectors.files.formats.widened_columns import restore_floats
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
@@ -110,7 +111,8 @@ class FolderSchema:
 
     def adopt(self, serialized: bytes, files: WrittenFiles | None) -> bool:
         """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""
-        stored, own = self.load(), load_schema(serialized)
+        stored = self.load()
+        own = self._keep_floats(stored, load_schema(serialized))
         schema = own if stored is None else extended(stored, own)
         written = written_schema(schema)
         untyped = []
@@ -129,11 +131,28 @@ class FolderSchema:
 
     def change(self, stored: Schema | None, schema: Schema, files: WrittenFiles | None) -> None:
         """Replace the result of `load` with a schema that extends it. `files` is None for a single file's parts."""
+        schema = self._keep_floats(stored, schema)
         if files is not None and (stored is None or schema != stored):
             self._reconcile(stored, schema, files)
         if stored is None or schema != stored:
             with self._job.journal.transaction() as tx:
                 self._records.put(tx, schema.serialize().to_pybytes(), self._key)
+
+    def _keep_floats(self, stored: Schema | None, of_file: Schema) -> Schema:
+        """Return the sink's schema for a file that may have integers in a widened column, and warn if it has."""
+        if stored is not None and of_file == stored:
+            return of_file
+        schema = restore_floats(of_file)
+        columns = [field.name for field, other in zip(schema, of_file, strict=True) if field != other]
+        self._job.warnings.warn_of_all(f"large integers of {self._url}", columns, self._describe_large_integers)
+        return schema
+
+    def _describe_large_integers(self, columns: list[str]) -> str:
+        return (
+            f"the column {' and '.join(map(repr, columns))} has integers that are too large for the earlier job's "
+            f"floats, so some files of {self._url} store it as int64, and readers may round its values or fail: write "
+            "all rows with one type, with a new job in a new folder"
+        )
 
     def _reconcile(self, stored: Schema | None, schema: Schema, files: WrittenFiles) -> None:
         """Rewrite the earlier files for a new schema, or warn that they differ from it."""

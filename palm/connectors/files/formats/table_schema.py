@@ -11,10 +11,11 @@ import pyarrow.compute
 import pyarrow.parquet
 from pyarrow import types
 
-from palm.connectors.files.formats.arrow_columns import completed, has_seconds, is_number, written_type
+from palm.connectors.files.formats.arrow_columns import completed, has_part, has_seconds, is_number, written_type
 from palm.connectors.files.formats.arrow_values import simplified
 from palm.connectors.files.formats.empty_columns import as_written, is_provisional, with_provisional_type
 from palm.connectors.files.formats.periods import frequency_of
+from palm.connectors.files.formats.widened_columns import integer_type_of, is_widened, with_integer_note, without_notes
 from palm.errors import ResultRejected
 
 Schema = Any
@@ -39,7 +40,7 @@ def fit_tables(
         _check_writable(schema)
         for index in range(len(stored or ()), len(schema)):
             schema = schema.set(index, with_provisional_type(schema[index], source_types or {}))
-    differs_in_files = has_seconds(schema) or any(map(is_provisional, schema))
+    differs_in_files = has_seconds(schema) or any(is_provisional(field) or is_widened(field) for field in schema)
     written = written_schema(schema) if differs_in_files else schema
     return schema, [cast_exactly(table, written) for table in tables]
 
@@ -56,7 +57,10 @@ def extended(schema: Schema, other: Schema) -> Schema:
         elif types.is_null(known := schema[index].type):
             schema = schema.set(index, field.with_nullable(True))
         else:
-            schema = schema.set(index, schema[index].with_type(completed(known, field.type)))
+            own = schema[index]
+            if is_widened(field) and has_part(known, types.is_null):
+                own = with_integer_note(own, integer_type_of(field))
+            schema = schema.set(index, own.with_type(completed(known, field.type)))
     return schema
 
 
@@ -67,7 +71,8 @@ def allowing_nulls_of(schema: Schema, other: Schema) -> Schema:
 
 
 def written_schema(schema: Schema) -> Schema:
-    return pyarrow.schema(as_written(field.with_type(written_type(field.type))) for field in schema)
+    fields = map(without_notes, schema)
+    return pyarrow.schema(as_written(field.with_type(written_type(field.type))) for field in fields)
 
 
 def cast_exactly(table: Any, schema: Schema) -> Any:

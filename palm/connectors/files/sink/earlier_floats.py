@@ -13,6 +13,7 @@ import pyarrow
 from palm.connectors.files.formats.arrow_columns import has_part, with_floats_of
 from palm.connectors.files.formats.parquet_writer import load_schema, schema_key
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly
+from palm.connectors.files.formats.widened_columns import with_integer_note
 from palm.connectors.files.job_files import folder_of, url_in
 from palm.errors import ResultRejected
 from palm.named_jobs.azure_containers import without_container
@@ -60,7 +61,12 @@ def choose_floats(floats: Schema, stored: Schema | None, tables: list[Any]) -> d
 
 def widened(schema: Schema, chosen: dict[str, Any]) -> Schema:
     """Apply the result of `choose_floats`."""
-    fields = (field.with_type(with_floats_of(field.type, chosen.get(field.name, field.type))) for field in schema)
+    fields = []
+    for field in schema:
+        float_type = with_floats_of(field.type, chosen.get(field.name, field.type))
+        if float_type != field.type:
+            field = with_integer_note(field, field.type).with_type(float_type)
+        fields.append(field)
     return pyarrow.schema(fields)
 
 

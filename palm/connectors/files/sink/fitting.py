@@ -6,6 +6,7 @@ has succeeded.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Callable, NamedTuple
 
 import pyarrow
@@ -14,16 +15,21 @@ from palm.connectors.files.formats.arrow_columns import has_part
 from palm.connectors.files.formats.parquet_writer import Batches, folder_tables
 from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended, fit_tables, written_schema
+from palm.connectors.files.formats.widened_columns import is_widened, restore_floats, restore_integers
 from palm.connectors.files.formats.writers import encode_lines, tables_of
 from palm.connectors.files.sink.earlier_floats import choose_floats, widened
 from palm.connectors.files.sink.partition_tables import encode_partitions, split_results
 from palm.connectors.files.sink.partitioning import Partitioner
+from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.job_types import JobTypes
 
 
 class Fitted(NamedTuple):
-    """The sink's new schema, and the tables to write. `partitions` is as for `group_tables`, if the sink has any."""
+    """The sink's new schema, and the tables to write. `partitions` is as for `group_tables`, if the sink has any.
+
+    If the tables keep integers in a widened column, so does the schema, and `FolderSchema` restores the floats.
+    """
 
     schema: Schema
     tables: list[Any]
@@ -50,6 +56,32 @@ def fit_results(
         are_own: Whether this process has encoded the tables.
         allows_provisional: Whether a column without values may get a provisional type.
     """
+    fit = partial(_fit, output, types, partitioner, earlier_floats, read_written, are_own, allows_provisional)
+    if not earlier_floats or stored is None or not any(map(is_widened, stored)):
+        return fit(stored)
+    stored = restore_floats(stored)  # a worker passes the schema of its previous file
+    try:
+        return fit(stored)
+    except ResultRejected as error:
+        try:
+            fitted = fit(restore_integers(stored))
+        except ResultRejected:
+            raise error from error.__cause__  # it names the types that the files have
+    assert fitted is not None, "empty tables are not rejected"
+    exact_floats = choose_floats(stored, None, fitted.tables)
+    return _with_schema(fitted, restore_floats(fitted.schema, exact_floats))
+
+
+def _fit(
+    output: Output,
+    types: JobTypes,
+    partitioner: Partitioner | None,
+    earlier_floats: Schema | None,
+    read_written: Callable[[], Batches],
+    are_own: bool,
+    allows_provisional: bool,
+    stored: Schema | None,
+) -> Fitted | None:
     partitions: list[Any] = []
     if not has_tables(output.payloads):
         lines = encode_lines(output, "parquet")
@@ -80,6 +112,10 @@ def _widen_rows(fitted: Fitted, stored: Schema | None, earlier_floats: Schema) -
     schema = widened(fitted.schema, choose_floats(doubles, stored, fitted.tables))
     if stored is not None:  # a struct may have members that are settled
         schema = extended(stored, schema)
+    return _with_schema(fitted, schema)
+
+
+def _with_schema(fitted: Fitted, schema: Schema) -> Fitted:
     written = written_schema(schema)
     return Fitted(schema, [cast_exactly(table, written) for table in fitted.tables], fitted.partitions)
 
