@@ -23,7 +23,7 @@ OLDEST_JUDGE = RELEASES.index("b3be1ae2")
 NOT_BEHAVIOUR = (
     *("bench", "browser", "budgets", "cluster", "core", "fuzz", "golden", "hosts", "languages", "released", "typing"),
     *("scenarios", "test_api.py", "test_deploy.py", "test_docs.py", "test_elsewhere.py", "test_house.py"),
-    *("test_lock.py", "test_portability.py", "wire", "net/test_shortcuts.py"),
+    *("test_ci.py", "test_lock.py", "test_portability.py", "wire", "net/test_shortcuts.py"),
 )
 """The tests of the repository, of costs, of internals, and of other languages' libraries, which have their own."""
 
