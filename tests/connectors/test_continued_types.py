@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import pandas
 import pyarrow as pa
@@ -27,6 +29,12 @@ class Whole:
     price: int
 
 
+@dataclass
+class Sale:
+    price: Any
+    paid_at: datetime | None
+
+
 class Prices(palm.RegisteredServer):
     def row(self, row: dict) -> dict:
         return row
@@ -42,6 +50,9 @@ class Prices(palm.RegisteredServer):
 
     def whole(self, row: dict) -> Whole:
         return Whole(row["price"])
+
+    def paid_on_night_4(self, row: dict) -> Sale:
+        return Sale(row["price"], datetime(2027, 1, 4, tzinfo=UTC) if row["night"] == 4 else None)
 
     def int32(self, table: pa.Table) -> pa.Table:
         return pa.table({"price": table["price"].cast("int32")})
@@ -70,9 +81,9 @@ class Nights:
         [file] = set(self._folder.rglob("*.parquet")) - before
         return pq.ParquetFile(file).read()["price"]
 
-    def run(self, job, function="row", out="lake/{id}.parquet", types=None, partition_by=None):
+    def run(self, job, function="row", out="lake/{id}.parquet", types=None, partition_by=None, chunk=None):
         continues = f"job-{job - 1}" if job else None
-        source = Files(self._folder / "in-*", incremental=True, continues=continues, types=types)
+        source = Files(self._folder / "in-*", incremental=True, continues=continues, types=types, chunk=chunk)
         sink = Files(self._folder / out, partition_by=partition_by)
         return self.client.run(f"job-{job}", source, f"prices.{function}", into=sink, direct=self._direct)
 
@@ -166,6 +177,32 @@ def test_large_integers_change_only_their_own_column_and_cause_a_warning(nights,
     assert {table["price"].type for table in tables} == {pa.float64()}
     assert not any(field.metadata for table in tables for field in table.schema)
     assert caplog.text.count("the column 'id' has integers that are too large") == 1
+
+
+def test_large_integers_survive_the_rewrite_for_a_time_zone(nights, tmp_path):
+    for job, price in (0, 0.5), (1, 1), (1, 2**53 + 1), (1, 2):
+        nights.load(job, price, "paid_on_night_4")
+    prices = [pq.read_table(file)["price"][0].as_py() for file in tmp_path.glob("lake/*.parquet")]
+    assert sorted(prices) == [0.5, 1, 2, 2**53 + 1]
+
+
+def test_large_integers_are_stored_if_the_column_is_declared_after_it_was_widened(nights):
+    nights.load(0, 0.5)
+    assert nights.load(1, 1, "table").type == pa.float64()
+    assert nights.load(1, 2**53 + 1, "table", types={"price": int}).to_pylist() == [2**53 + 1]
+
+
+def test_occasional_large_integers_do_not_multiply_the_files(nights, tmp_path, direct, monkeypatch):
+    monkeypatch.setattr("palm.direct.worker.outputs.BATCH_ROWS", 1)
+    monkeypatch.setattr("palm.direct.worker.block_size.MAX_GROWTH", 1)
+    nights.load(0, 0.5)
+    nights.load(1, 1, "table", chunk=1)
+    prices = ([1] * 9 + [2**53 + 1]) * 4
+    (tmp_path / "in-3.jsonl").write_text("".join(f'{{"price": {price}}}\n' for price in prices))
+    nights.run(1, "table", chunk=1)
+    tables = [pq.read_table(file) for file in tmp_path.glob("lake/*.parquet")]
+    assert sorted(price for table in tables for price in table["price"].to_pylist()) == sorted([0.5, 1, *prices])
+    assert not direct or len(tables) <= 4
 
 
 def test_integers_that_are_too_large_for_narrow_floats_are_stored(nights):

@@ -24,7 +24,7 @@ from palm.connectors.files.formats.parquet_encodings import encoding_options
 from palm.connectors.files.formats.row_groups import row_groups
 from palm.connectors.files.formats.table_schema import Schema as Schema
 from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, written_schema
-from palm.connectors.files.formats.widened_columns import restore_floats
+from palm.connectors.files.formats.widened_columns import restore_floats, restore_integers
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
@@ -87,8 +87,14 @@ class WrittenFiles(NamedTuple):
 
     def rewrite_all(self, schema: Schema) -> None:
         for name in self.list_names():
-            with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
-                write_parquet(file, schema, self._read(name))
+            try:
+                self._rewrite(name, schema)
+            except ResultRejected:  # the file may have large integers in a widened column
+                self._rewrite(name, restore_integers(schema))
+
+    def _rewrite(self, name: str, schema: Schema) -> None:
+        with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
+            write_parquet(file, written_schema(schema), self._read(name))
 
     def _read(self, name: str) -> Batches:
         with self.location.open_for_reading(name) as file:
@@ -159,7 +165,7 @@ class FolderSchema:
         written = written_schema(schema)
         earlier = {field.name: field.type for field in written_schema(stored or [])}
         if stored is None or _has_gained_zone(stored, schema):
-            files.rewrite_all(written)
+            files.rewrite_all(schema)
             return
         changed = [field.name for field in written if earlier.get(field.name) != field.type]
         # These files are not rewritten, because an incremental job that has read them would report them as changed.

@@ -56,7 +56,7 @@ def extended(schema: Schema, other: Schema) -> Schema:
             continue
         elif types.is_null(known := schema[index].type):
             schema = schema.set(index, field.with_nullable(True))
-        else:
+        elif known != field.type and not is_number(known):  # `set` copies the schema, which is slow if that is wide
             own = schema[index]
             if is_widened(field) and has_part(known, types.is_null):
                 own = with_integer_note(own, integer_type_of(field))
@@ -120,6 +120,8 @@ def _check_writable(schema: Schema) -> None:
 
 def _cast_column(array: Any, field: Any) -> Any:
     try:
+        if types.is_int64(array.type) and types.is_float64(field.type):
+            return array.cast(field.type)  # pyarrow's own check is enough here
         source = array.dictionary_decode() if types.is_dictionary(array.type) else array
         if _is_same(source, converted := source.cast(field.type)):
             return converted

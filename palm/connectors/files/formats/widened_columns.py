@@ -14,7 +14,7 @@ _INTEGER_TYPE = b"palm:integers"
 """The metadata key for the encoded type that the column had before it was widened."""
 
 _FLOAT_TYPE = b"palm:floats"
-"""The key for the sink's type, in a result of `restore_integers`. Neither key reaches a file."""
+"""The key for the sink's type, in a result of `restore_integers`."""
 
 
 def is_widened(field: ArrowField) -> bool:

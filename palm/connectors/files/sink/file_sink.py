@@ -227,7 +227,7 @@ class FileSink:
 
     def earlier_floats(self) -> bytes | None:
         floats = self._folder.earlier_floats if self._folder else None
-        return floats.serialize().to_pybytes() if floats else None
+        return None if floats is None else floats.serialize().to_pybytes()
 
     def adopt_schema(self, schema: bytes) -> bool:
         """See `FolderSchema.adopt`."""

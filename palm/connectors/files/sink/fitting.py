@@ -6,6 +6,7 @@ has succeeded.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any, Callable, NamedTuple
 
@@ -51,15 +52,19 @@ def fit_results(
 
     Args:
         stored: The sink's schema so far.
-        earlier_floats: The columns in which inferred integers become floats. See `earlier_floats.py`.
+        earlier_floats: The columns in which inferred integers become floats. See `earlier_floats.py`. With None, as
+            from a client of 0.9.0, widened columns never return to integers, because it would refuse such files.
         read_written: Returns the rows of the job's files. Release 0.4.0 wrote them without storing a schema.
         are_own: Whether this process has encoded the tables.
         allows_provisional: Whether a column without values may get a provisional type.
     """
     fit = partial(_fit, output, types, partitioner, earlier_floats, read_written, are_own, allows_provisional)
-    if not earlier_floats or stored is None or not any(map(is_widened, stored)):
+    if earlier_floats is None or stored is None or not any(map(is_widened, stored)):
         return fit(stored)
-    stored = restore_floats(stored)  # a worker passes the schema of its previous file
+    of_open_file, stored = stored, restore_floats(stored)
+    if of_open_file != stored:  # each change of the schema would end a worker's files
+        with suppress(ResultRejected):
+            return fit(of_open_file)
     try:
         return fit(stored)
     except ResultRejected as error:
