@@ -39,5 +39,17 @@ def batches_of_lines(parts: Sequence[Opener], scale: int = 1) -> Iterator[bytes]
     """Yield the text of parts in pieces that end with a line, and have `scale` times the usual size."""
     for part in parts:
         with part() as file:
-            while lines := file.read(scale * _BATCH_BYTES):
-                yield lines + file.readline()
+            yield from _read_batches(file, scale * _BATCH_BYTES)
+
+
+def _read_batches(file: BinaryIO, min_bytes: int) -> Iterator[bytes]:
+    """Only reads forward. fsspec's `readline` seeks back, and can download a whole block again for each call."""
+    text = bytearray()
+    while block := file.read(min_bytes):
+        search_from = max(min_bytes, len(text))
+        text += block
+        if end := text.find(b"\n", search_from) + 1:
+            yield bytes(text[:end])
+            del text[:end]
+    if text:
+        yield bytes(text)
