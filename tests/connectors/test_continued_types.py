@@ -23,6 +23,9 @@ from tests.support.examples import scaled
 
 pytestmark = pytest.mark.parametrize("direct", [False, True], ids=["ordinary", "direct"])
 
+PRINTED_FLOAT = 1_798_790_400_123_457_000
+"""A time in nanoseconds. The nearest float prints with the same digits, but is larger by 24."""
+
 
 @dataclass
 class Whole:
@@ -32,6 +35,7 @@ class Whole:
 @dataclass
 class Sale:
     price: Any
+    fee: Any
     paid_at: datetime | None
 
 
@@ -52,7 +56,9 @@ class Prices(palm.RegisteredServer):
         return Whole(row["price"])
 
     def paid_on_night_4(self, row: dict) -> Sale:
-        return Sale(row["price"], datetime(2027, 1, 4, tzinfo=UTC) if row["night"] == 4 else None)
+        return Sale(
+            row["price"], row.get("fee", row["price"]), datetime(2027, 1, 4, tzinfo=UTC) if row["night"] == 4 else None
+        )
 
     def int32(self, table: pa.Table) -> pa.Table:
         return pa.table({"price": table["price"].cast("int32")})
@@ -145,13 +151,13 @@ def test_only_tables_get_narrow_floats(nights, function, expected):
 @settings(max_examples=scaled(15), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
 @given(
     begins_empty=st.booleans(),
-    prices=st.lists(st.sampled_from([20, 4.5, 2**53 + 1, -(2**63) + 1]), max_size=4),
+    prices=st.lists(st.sampled_from([4.5, 2**53 + 1, PRINTED_FLOAT]) | st.integers(1 - 2**63, 2**63 - 1), max_size=4),
     function=st.sampled_from(["row", "frame", "table"]),
     shape=st.sampled_from(["%s", "[%s]", '{"net": %s, "count": 1}']),
     partition_by=st.sampled_from([None, "night"]),
 )
 @example(begins_empty=False, prices=[2**53 + 1, 4.5], function="frame", shape="%s", partition_by="night")
-@example(begins_empty=True, prices=[2**53 + 1, 4.5], function="row", shape="[%s]", partition_by=None)
+@example(begins_empty=True, prices=[2**53 + 1, 4.5, PRINTED_FLOAT], function="row", shape="[%s]", partition_by=None)
 @example(begins_empty=True, prices=[4.5, 2**53 + 1], function="table", shape="[%s]", partition_by=None)
 def test_widened_column_stores_every_integer(direct, begins_empty, prices, function, shape, partition_by):
     with TemporaryDirectory() as name, Simulation(seed=1) as sim:
@@ -163,7 +169,7 @@ def test_widened_column_stores_every_integer(direct, begins_empty, prices, funct
             value = json.loads(shape % price)
             column = nights.load(1, value, function, partition_by=partition_by)
             assert column.to_pylist() == [value]
-            assert (column.type == first.type) == (abs(price) < 2**53)
+            assert (column.type == first.type) == (abs(price) <= 2**53)
 
 
 @pytest.mark.parametrize("function", ["row", "table"])
@@ -179,11 +185,21 @@ def test_large_integers_change_only_their_own_column_and_cause_a_warning(nights,
     assert caplog.text.count("the column 'id' has integers that are too large") == 1
 
 
-def test_large_integers_survive_the_rewrite_for_a_time_zone(nights, tmp_path):
-    for job, price in (0, 0.5), (1, 1), (1, 2**53 + 1), (1, 2):
-        nights.load(job, price, "paid_on_night_4")
-    prices = [pq.read_table(file)["price"][0].as_py() for file in tmp_path.glob("lake/*.parquet")]
-    assert sorted(prices) == [0.5, 1, 2, 2**53 + 1]
+@pytest.fixture
+def small_batches(monkeypatch):
+    """Make a direct job's worker fit each result to the schema separately."""
+    monkeypatch.setattr("palm.direct.worker.outputs.BATCH_ROWS", 1)
+    monkeypatch.setattr("palm.direct.worker.block_size.MAX_GROWTH", 1)
+
+
+def test_large_integers_survive_the_rewrite_for_a_time_zone(nights, tmp_path, small_batches):
+    sales = [[(0.5, 0.5)], [(1, 1)], [(PRINTED_FLOAT, 1), (3, 2.5)], [(2, 2)]]
+    for night, rows in enumerate(sales, 1):
+        lines = [json.dumps({"night": night, "price": price, "fee": fee}) for price, fee in rows]
+        (tmp_path / f"in-{night}.jsonl").write_text("\n".join(lines))
+        assert list(nights.run(int(night > 1), "paid_on_night_4").failures()) == []
+    stored = [row for file in tmp_path.glob("lake/*.parquet") for row in pq.read_table(file).to_pylist()]
+    assert sorted((row["price"], row["fee"]) for row in stored) == sorted(row for rows in sales for row in rows)
 
 
 def test_large_integers_are_stored_if_the_column_is_declared_after_it_was_widened(nights):
@@ -192,9 +208,7 @@ def test_large_integers_are_stored_if_the_column_is_declared_after_it_was_widene
     assert nights.load(1, 2**53 + 1, "table", types={"price": int}).to_pylist() == [2**53 + 1]
 
 
-def test_occasional_large_integers_do_not_multiply_the_files(nights, tmp_path, direct, monkeypatch):
-    monkeypatch.setattr("palm.direct.worker.outputs.BATCH_ROWS", 1)
-    monkeypatch.setattr("palm.direct.worker.block_size.MAX_GROWTH", 1)
+def test_occasional_large_integers_do_not_multiply_the_files(nights, tmp_path, direct, small_batches):
     nights.load(0, 0.5)
     nights.load(1, 1, "table", chunk=1)
     prices = ([1] * 9 + [2**53 + 1]) * 4

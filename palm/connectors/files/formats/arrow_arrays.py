@@ -35,8 +35,11 @@ _UUID_CHARS = 36
 _NANOSECOND_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d{6}(?P<nanoseconds>\d{1,3})(?!\d)")
 
 
-def to_array(values: list[Any], column_type: ColumnType, field: ArrowField) -> Any:
-    """Convert JSON values to an array of the field's type. Raises ValueError if that would change one."""
+def to_array(values: list[Any], column_type: ColumnType, field: ArrowField, *, is_widened: bool = False) -> Any:
+    """Convert JSON values to an array of the field's type. Raises ValueError if that would change one.
+
+    A float holds a large integer if it prints as that integer, unless the column `is_widened` from integers.
+    """
     text_mark = text_mark_of(field)
     if text_mark == b"json":
         values = _as_json_texts(values, column_type)
@@ -45,7 +48,8 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField) -> A
     values = typed_column(values, column_type)
     try:
         if not _needs_no_check(values, field.type):
-            values = list(map(_converter(field.type), values))
+            as_float = _as_widened_float if is_widened else _as_float
+            values = list(map(_converter(field.type, as_float), values))
         return pyarrow.array(values, field.type)
     except KeyError as error:
         raise ValueError(f"the key {error} is new") from error
@@ -107,29 +111,29 @@ def _needs_no_check(values: list[Any], arrow_type: ArrowType) -> bool:
     return classes <= {_NATIVE_CLASSES.get(arrow_type)}
 
 
-def _converter(arrow_type: ArrowType) -> Converter:
+def _converter(arrow_type: ArrowType, as_float: Converter) -> Converter:
     is_nested = pyarrow.types.is_nested(arrow_type)
-    convert = _nested_converter(arrow_type) if is_nested else _scalar_converter(arrow_type)
+    convert = _nested_converter(arrow_type, as_float) if is_nested else _scalar_converter(arrow_type, as_float)
     return lambda value: None if value is None else convert(value)
 
 
-def _nested_converter(arrow_type: ArrowType) -> Converter:
+def _nested_converter(arrow_type: ArrowType, as_float: Converter) -> Converter:
     if pyarrow.types.is_map(arrow_type):
         convert_key = int if pyarrow.types.is_integer(arrow_type.key_type) else str
-        convert_item = _converter(arrow_type.item_type)
+        convert_item = _converter(arrow_type.item_type, as_float)
         return lambda value: [(convert_key(key), convert_item(item)) for key, item in _checked(value, dict).items()]
     if pyarrow.types.is_list(arrow_type):
-        convert_item = _converter(arrow_type.value_type)
+        convert_item = _converter(arrow_type.value_type, as_float)
         return lambda value: list(map(convert_item, _checked(value, list)))
-    converters = {field.name: _converter(field.type) for field in arrow_type}
+    converters = {field.name: _converter(field.type, as_float) for field in arrow_type}
     return lambda value: {name: converters[name](member) for name, member in _checked(value, dict).items()}
 
 
-def _scalar_converter(arrow_type: ArrowType) -> Converter:
+def _scalar_converter(arrow_type: ArrowType, as_float: Converter) -> Converter:
     if pyarrow.types.is_int64(arrow_type):
         return _as_integer
     if pyarrow.types.is_float64(arrow_type):
-        return _as_float
+        return as_float
     if pyarrow.types.is_decimal(arrow_type):
         return _as_decimal
     if pyarrow.types.is_timestamp(arrow_type):
@@ -160,6 +164,13 @@ def _as_float(value: Any) -> float:
     if math.isfinite(number) and (fits_float(number) or is_printed_float(str(number))):
         return float(number)
     raise ValueError(f"{value} has too many digits")
+
+
+def _as_widened_float(value: Any) -> float:
+    converted = _as_float(value)
+    if type(value) is not float and 2**53 < abs(value) <= 2**63:
+        raise ValueError(f"{value} has too many digits")
+    return converted
 
 
 def _as_decimal(value: Any) -> Decimal:

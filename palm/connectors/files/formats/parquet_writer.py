@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 import pyarrow.parquet
 
 from palm.connectors.files.formats.arrow_arrays import to_array
-from palm.connectors.files.formats.arrow_columns import ZONE_UNKNOWN, completed, written_type
+from palm.connectors.files.formats.arrow_columns import ZONE_UNKNOWN, completed, with_floats_of, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
 from palm.connectors.files.formats.column_survey import ColumnSurvey
 from palm.connectors.files.formats.csv_writer import Rows
@@ -24,7 +24,7 @@ from palm.connectors.files.formats.parquet_encodings import encoding_options
 from palm.connectors.files.formats.row_groups import row_groups
 from palm.connectors.files.formats.table_schema import Schema as Schema
 from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, written_schema
-from palm.connectors.files.formats.widened_columns import restore_floats, restore_integers
+from palm.connectors.files.formats.widened_columns import is_widened, restore_floats, restore_integers
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
@@ -87,14 +87,22 @@ class WrittenFiles(NamedTuple):
 
     def rewrite_all(self, schema: Schema) -> None:
         for name in self.list_names():
-            try:
-                self._rewrite(name, schema)
-            except ResultRejected:  # the file may have large integers in a widened column
-                self._rewrite(name, restore_integers(schema))
+            written = written_schema(self._keep_integers(name, schema))
+            with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
+                write_parquet(file, written, self._read(name))
 
-    def _rewrite(self, name: str, schema: Schema) -> None:
-        with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
-            write_parquet(file, written_schema(schema), self._read(name))
+    def _keep_integers(self, name: str, schema: Schema) -> Schema:
+        """Return the schema with integers in those widened columns in which the file has them."""
+        if not any(map(is_widened, schema)):
+            return schema
+        with self.location.open_for_reading(name) as file:
+            own = {field.name: field.type for field in pyarrow.parquet.read_schema(file)}
+        with_floats = []
+        for field in schema:
+            own_type = own.get(field.name, field.type)
+            if with_floats_of(own_type, field.type) == own_type:
+                with_floats.append(field.name)
+        return restore_floats(restore_integers(schema), with_floats)
 
     def _read(self, name: str) -> Batches:
         with self.location.open_for_reading(name) as file:
@@ -239,7 +247,8 @@ def folder_tables(
     elif (tables := _parse_settled(lines, schema, types)) is not None:
         return schema, tables
     written = written_schema(schema)
-    return schema, [table_of(written, *batch) for batch in typed_batches(parts, types)]
+    widened = {field.name for field in schema if is_widened(field)}
+    return schema, [table_of(written, *batch, widened) for batch in typed_batches(parts, types)]
 
 
 def _schema_of_first_vector(lines: bytes, types: ColumnType, hints: JobTypes | None) -> Schema | None:
@@ -300,11 +309,12 @@ def _has_gained_zone(before: Schema, after: Schema) -> bool:
     )
 
 
-def table_of(schema: Schema, rows: Rows, types: ColumnType) -> Any:
+def table_of(schema: Schema, rows: Rows, types: ColumnType, widened: Container[str] = ()) -> Any:
     arrays = []
     for field in schema:
+        values = [row.get(field.name) for row in rows]
         try:
-            arrays.append(to_array([row.get(field.name) for row in rows], _at(types, field.name), field))
+            arrays.append(to_array(values, _at(types, field.name), field, is_widened=field.name in widened))
         except ValueError as error:
             raise ResultRejected(
                 f"the column {field.name!r} has the type {field.type} in the earlier files, which cannot hold the "
