@@ -56,9 +56,8 @@ class Prices(palm.RegisteredServer):
         return Whole(row["price"])
 
     def paid_on_night_4(self, row: dict) -> Sale:
-        return Sale(
-            row["price"], row.get("fee", row["price"]), datetime(2027, 1, 4, tzinfo=UTC) if row["night"] == 4 else None
-        )
+        paid_at = datetime(2027, 1, 4, tzinfo=UTC) if row["night"] == 4 else None
+        return Sale(row["price"], row["fee"], paid_at)
 
     def int32(self, table: pa.Table) -> pa.Table:
         return pa.table({"price": table["price"].cast("int32")})
@@ -217,6 +216,12 @@ def test_occasional_large_integers_do_not_multiply_the_files(nights, tmp_path, d
     tables = [pq.read_table(file) for file in tmp_path.glob("lake/*.parquet")]
     assert sorted(price for table in tables for price in table["price"].to_pylist()) == sorted([0.5, 1, *prices])
     assert not direct or len(tables) <= 4
+
+
+def test_float_member_of_a_widened_struct_takes_a_large_whole_number(nights):
+    nights.load(0, {"net": 0.5, "rate": 0.5})
+    for value in {"net": 1, "rate": 0.5}, {"net": 2, "rate": 10**16}:
+        assert nights.load(1, value).to_pylist() == [value]
 
 
 def test_integers_that_are_too_large_for_narrow_floats_are_stored(nights):

@@ -24,7 +24,7 @@ from palm.connectors.files.formats.parquet_encodings import encoding_options
 from palm.connectors.files.formats.row_groups import row_groups
 from palm.connectors.files.formats.table_schema import Schema as Schema
 from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, written_schema
-from palm.connectors.files.formats.widened_columns import is_widened, restore_floats, restore_integers
+from palm.connectors.files.formats.widened_columns import integer_type_of, is_widened, restore_floats, restore_integers
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
@@ -247,7 +247,7 @@ def folder_tables(
     elif (tables := _parse_settled(lines, schema, types)) is not None:
         return schema, tables
     written = written_schema(schema)
-    widened = {field.name for field in schema if is_widened(field)}
+    widened = {field.name for field in schema if field.type != integer_type_of(field)}
     return schema, [table_of(written, *batch, widened) for batch in typed_batches(parts, types)]
 
 
