@@ -144,6 +144,8 @@ def test_each_release_runs_and_reads_the_tasks_of_the_other(vendor: str, release
         wait_until(lambda: held in runs(), 60, lambda: "the old worker has not started the task")
         new.start_worker(stack)
         during = [held, *enqueue_from_both()]
+        # After quick tasks, a busy worker may claim a few ahead, which would leave none for the new one.
+        during += new.evaluate("[work.enqueue().id for _ in range(50)]")
         wait_until(lambda: len(runs()) > 5, 60, lambda: "the new worker has run nothing beside the old one")
         old_worker.terminate()
         (folder / "second gate").touch()
