@@ -22,6 +22,7 @@ from palm.core.event import Cancelled, Consumed, JobSpec, Offered, Opened, Sourc
 from palm.core.message import DeadLetterPayload, Failure, Payload, Status, TaskKind, results_bytes
 from palm.core.overload import decode_overloaded
 from palm.core.parallel.butterfly import ButterflyNode
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.route import parse_route
 from palm.wire.failure import decode_failure
 from palm.wire.fold import TABLE_CODEC
@@ -97,6 +98,8 @@ class Job:
         self.messages: list[Message] = []
         self.total, self.demanded = rng.choice([3, 6, 10]), 0
         self.is_ended = self.is_cancelled = False
+        self.unconnected: set[str] = set()
+        """The instances to which the client had no connection when it cancelled the job."""
         self.emitted: dict[int, tuple[Payload, int]] = {}
         self.has_metadata, self.is_paced = rng.random() < 0.5, rng.random() < 0.5
         is_call = not example.reduces and rng.random() < 0.4
@@ -157,6 +160,7 @@ class Job:
         )
         if how == "job" or self.example.reduces:
             self.is_cancelled = True
+            self.unconnected = {link.instance.peer for link in self.client.node.instances() if not link.is_open}
             self.client.post(Cancelled(self.number))
             assert self.is_ended
         elif how == "message":
@@ -166,6 +170,13 @@ class Job:
         else:
             message.asked_to_stop_at = self.client.world.now
             self.client.post(Cancelled(self.number, (message.sequence,), is_request=True))
+
+    def cancellation_delay_ns(self, message: Message, call: Call) -> int:
+        """Return the time in which the message's cancellation must reach the instance that has this call."""
+        # Limit in docs/reference/known-limits.md: "Cancelling a whole job can take two heartbeats (1 s) to reach an
+        # instance that the client has not connected to yet, such as a worker of a large parallel server."
+        awaits_referral = call.server.peer in self.unconnected and message.name not in self.example.cancelled
+        return NOTICE_NS + (2 * HEARTBEAT_INTERVAL_NS if awaits_referral else 0)
 
     def on_effect(self, effect: Effect) -> None:
         match effect:
@@ -358,7 +369,7 @@ class Example:
             metadata = (call.invoke.batch.metadata or {}).get(message.sequence)
             assert name == message.name and (metadata == message.metadata or message.ended_at)
             self.check_deadline(call, message, spec)
-            self.check_repetition(call, message, spec)
+            self.check_repetition(call, message, job)
             message.calls.append(call)
 
     def check_deadline(self, call: Call, message: Message, spec: JobSpec) -> None:
@@ -374,7 +385,7 @@ class Example:
             assert message.expires - MS <= expires <= message.expires + self.late_ns
             assert call.header.overtime_s == spec.overtime_s
 
-    def check_repetition(self, call: Call, message: Message, spec: JobSpec) -> None:
+    def check_repetition(self, call: Call, message: Message, job: Job) -> None:
         same = call.stage, call.header.task, call.payload
         earlier = [one for one in message.calls if (one.stage, one.header.task, one.payload) == same]
         assert not message.is_never_started, "started although its error was definite"
@@ -393,13 +404,14 @@ class Example:
         may_lose_count = is_retried and (self.excuses.may_repeat or self.fault in ("drain", "restart", "unable"))
         if repeated and not may_lose_count:
             reach("a function runs again after a fault")
-            assert self.excuses.may_repeat and not spec.at_most_once, "a function ran twice"
+            assert self.excuses.may_repeat and not job.spec.at_most_once, "a function ran twice"
         # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
         # passed, the count of tries can start again, and a cancellation can be lost. A cancellation can also miss a
         # message that a full instance has rejected, or that is waiting for its turn in an ordered sink."
         may_miss = (self.limit == SMALL_LIMIT and self.is_visited_twice) or call.stage.server == "order"
         if self.fault == "none" and not may_miss and message.status == Status.CANCELLED:
-            assert call.started_at <= message.ended_at + NOTICE_NS, "started after it was cancelled"
+            delay_ns = job.cancellation_delay_ns(message, call)
+            assert call.started_at <= message.ended_at + delay_ns, "started after it was cancelled"
 
     @property
     def is_visited_twice(self) -> bool:
@@ -490,7 +502,8 @@ class Example:
                 if (at := message.asked_to_stop_at) and call.started_at <= at < call.ends_at - NOTICE_NS:
                     reach("a running function is asked to stop")
                     assert (call.header.job, message.sequence) in call.server.asked_to_stop
-                if cancelled_at and call.started_at <= cancelled_at < call.ends_at - NOTICE_NS:
+                delay_ns = job.cancellation_delay_ns(message, call)
+                if cancelled_at and call.started_at <= cancelled_at < call.ends_at - delay_ns:
                     reach("a running function is cancelled")
                     assert call.is_abandoned
 
@@ -566,6 +579,7 @@ def test_default_drain_fails_nothing_and_repeats_only_slow_messages(fault: str, 
         pytest.param(4194304, "drain", "order", id="a message is resent just as its sink exits"),
         pytest.param(6556, "none", "parallel", id="a retry waits for a worker that another job has blocked"),
         pytest.param(322, "none", "order", id="a cancelled message waits in an ordered sink"),
+        pytest.param(32339174, "none", "scatter", id="a job is cancelled before its client has connected to a worker"),
         pytest.param(44, "poison", "source", id="a suspect waits behind poison at a source"),
         pytest.param(66, "poison", "arrival", id="a suspect waits behind poison at a sink"),
         pytest.param(10178, "poison", "zip", id="one part of a zip raises, and a later one is poison"),
