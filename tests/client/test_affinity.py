@@ -94,6 +94,15 @@ def owners(client, route="models.who"):
     return {key: client.call(route, 0, returns=str, affinity=key) for key in KEYS}
 
 
+def evenly_owned_keys(sim, per_instance):
+    """Return equally many keys of each instance. With an uneven share, an instance's load would depend on the seed."""
+    client, keys_of = sim.client(), defaultdict(list)
+    for number in range(150):
+        key = f"tenant-{number}"
+        keys_of[client.call(Models.who, 0, affinity=key)].append(key)
+    return [keys[index] for keys in keys_of.values() for index in range(per_instance)]
+
+
 def in_parallel(sim, work, *, clients=2, callers=4):
     """Run `work(client)` in several tasks of each client, and return the results and the simulated seconds."""
 
@@ -236,9 +245,11 @@ def test_light_load_reaches_one_instance_for_each_key(sim):
 @pytest.mark.long
 @pytest.mark.parametrize("callers", [1, 4])
 def test_affinity_avoids_four_fifths_of_the_misses(sim, callers):
+    tenants = evenly_owned_keys(sim, 20)
+
     def misses(has_key):
         async def work(client):
-            keys = random.choices(KEYS, k=600 // callers)
+            keys = random.choices(tenants, k=600 // callers)
             return sum([await client.call(Models.misses, key, affinity=key if has_key else None) for key in keys])
 
         return sum(in_parallel(sim, work, callers=callers)[0])
@@ -282,7 +293,7 @@ def test_a_key_that_is_hot_only_for_three_clients_together_is_spread(sim):
 
 @pytest.mark.long
 def test_clients_with_a_key_each_keep_their_instances_at_half_load(sim):
-    keys = iter(KEYS)
+    keys = iter(evenly_owned_keys(sim, 3))
 
     async def work(client):
         key, found = next(keys), Counter()
