@@ -159,6 +159,24 @@ def test_workers_that_may_not_use_the_files_get_no_rows(sim, job):
     assert sim.count("handling", who="shop[2]") == 300
 
 
+@pytest.mark.parametrize("fault", ["crash", "drain"])
+@pytest.mark.parametrize("partition_by", [None, "id"])
+@pytest.mark.parametrize("slow_role", ["source", "sink"])
+def test_job_waits_if_its_only_worker_restarts_while_it_opens(sim, job, monkeypatch, fault, partition_by, slow_role):
+    [worker] = sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    open_files = Files.open
+
+    def open_slowly(files, context):
+        if context.is_sink == (slow_role == "sink"):
+            time.sleep(30)
+        open_files(files, context)
+
+    monkeypatch.setattr(Files, "open", open_slowly)
+    sim.at(10, lambda: getattr(sim, fault)(worker.name))
+    sim.at(35, lambda: sim.restart(worker.name))
+    assert job(into=Files(sim.folder / "out/{id}.jsonl", partition_by=partition_by)).ledger.delivered == 20
+
+
 def test_job_stops_if_its_workers_are_replaced_by_ones_without_the_right(sim, job):
     [worker] = sim.serve(Shop, name="shop", allow_files=[sim.folder], service_s=1)
 

@@ -39,6 +39,7 @@ class Workers:
         self._failed_at: dict[Peer, float] = {}
         self._outdated: set[Peer] = set()
         self._allowed_at = time.monotonic()
+        self._expects_workers = False
         self.refresh()
 
     def __len__(self) -> int:
@@ -63,6 +64,7 @@ class Workers:
         # Like any job, this one waits for a server that has no instances.
         if not links or allowed:
             self._allowed_at = now
+        self._expects_workers = not links or any(link.instance.runs_splits for link in allowed)
         instances = [link.instance for link in allowed if link.instance.runs_splits and not link.draining]
         with self._threads.changed:
             self._instances = {instance.peer: instance for instance in instances}
@@ -93,8 +95,8 @@ class Workers:
             self.avoided.add(peer)
 
     def check_any_allowed(self) -> None:
-        """Raise BadRequest if there is no worker now."""
-        if not self._instances:
+        """Raise BadRequest if the server has instances, but none is a worker. Those that restart are waited for."""
+        if not self._expects_workers:
             raise self._missing_permission()
 
     def check_still_allowed(self) -> None:
