@@ -46,7 +46,7 @@ def _tree_of(node: Node) -> Any:  # a tree, list or scalar, depending on the nod
 
 def quote(text: str) -> str:
     """Return `text` as a YAML scalar, quoted only if necessary."""
-    kind: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
+    kind: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))
     if text and text[0].isalnum() and _PLAIN_CHARACTERS.issuperset(text) and kind.endswith(":str"):
         return text
     escaped = json.dumps(text, ensure_ascii=False)

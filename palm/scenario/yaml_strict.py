@@ -283,7 +283,7 @@ class _Builder:
             position.reject("a surrogate escape (\\uD800 to \\uDFFF) is not text: write it as \\U and 8 digits")
         if not event.implicit[0]:
             return Text(event.value, "str", position)
-        tag: str = self.resolver.resolve(yaml.ScalarNode, event.value, (True, False))  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
+        tag: str = self.resolver.resolve(yaml.ScalarNode, event.value, (True, False))
         kind = tag.rpartition(":")[2]
         if kind == "timestamp":
             position.reject(f"YAML reads {event.value!r} as a date: quote it if it is meant as text")
