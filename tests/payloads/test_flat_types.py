@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from palm.payloads.codecs import codec_of
@@ -53,7 +53,7 @@ def cases(draw):
 def outcome(function, value):
     try:
         return repr(function(value))
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, OverflowError) as error:
         return type(error), str(error)
 
 
@@ -72,6 +72,7 @@ def test_flat_dataclass_is_encoded_as_with_a_round_trip(case):
 
 
 @given(cases())
+@example((datetime, [datetime.min.replace(tzinfo=ZoneInfo("Europe/Paris"))]))  # before the year 1 in UTC
 def test_flat_model_gets_the_same_marks(case):
     hint, values = case
     validators = {"check": pydantic.field_validator("a")(lambda value: value)}
