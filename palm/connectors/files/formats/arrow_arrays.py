@@ -167,6 +167,7 @@ def _as_float(value: Any) -> float:
 
 
 def _as_widened_float(value: Any) -> float:
+    """Reject the numbers that a float may round and that int64 may hold, so that their file gets that type."""
     converted = _as_float(value)
     if type(value) is not float and 2**53 < abs(value) <= 2**63:
         raise ValueError(f"{value} has too many digits")

@@ -114,7 +114,8 @@ class FolderSchema:
 
     Readers of a folder take the schema of its first file, and convert the other files to it. A column's type therefore
     never changes once the column has had a value. The hint `datetime` leaves one detail to the first value:
-    if that has a time zone, the earlier files are written again with it.
+    if that has a time zone, the earlier files are written again with it. A file can also keep integers that are too
+    large for a widened column: see `widened_columns.py`.
     """
 
     def __init__(self, job: JobContext, location: Location) -> None:
