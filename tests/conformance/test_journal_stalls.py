@@ -22,6 +22,7 @@ from palm.named_jobs.connector import Connector
 from palm.ports.journal import journal_timeout
 from palm.testing import Simulation
 from tests.conformance.test_journal_deployments import sql
+from tests.conformance.test_journal_replication import Pair
 from tests.released.test_together import released
 from tests.support.cluster import Cluster, cluster, wait_until
 from tests.support.letters import Letters
@@ -168,12 +169,18 @@ def test_job_does_not_wait_for_its_namesake_in_another_schema(shop, postgres_url
     assert blocked.result() == 5
 
 
-def test_job_reconnects_behind_a_pooler_that_sends_reads_to_a_standby(shop, replicated_postgres, caplog) -> None:
-    primary, standby = replicated_postgres
-    settings = ["backend_hostname1 = '127.0.0.1'", f"backend_port1 = {standby}"]
-    settings += ["backend_weight0 = 0", "backend_weight1 = 1"]
+@pytest.mark.parametrize(("load_balance_mode", "synchronous_commit"), [("on", "remote_apply"), ("off", "local")])
+def test_job_reconnects_behind_a_pooler_with_a_lagging_standby(
+    shop, replicated_postgres, caplog, load_balance_mode: str, synchronous_commit: str
+) -> None:
+    """A job reads its own commits, so its reads may go to a standby only if each commit waits to be applied there."""
+    pair = Pair(replicated_postgres)
+    pair.configure(pair.primary, "synchronous_commit", synchronous_commit)
+    pair.configure(pair.standby, "recovery_min_apply_delay", "200ms")
+    settings = ["backend_hostname1 = '127.0.0.1'", f"backend_port1 = {pair.ports[1]}"]
+    settings += ["backend_weight0 = 0", "backend_weight1 = 1", f"load_balance_mode = {load_balance_mode}"]
     with (
-        pgpool(f"postgresql://palm@127.0.0.1:{primary}/postgres", *settings) as url,
+        pgpool(pair.primary, *settings) as url,
         closing(StallingLink(url, INSERT_SALE, is_lost=True)) as link,
         palm.Client(shop.endpoint, journal=link.url, timeout=10) as client,
     ):
