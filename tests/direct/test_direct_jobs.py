@@ -8,8 +8,11 @@ import os
 import time
 from collections import Counter
 from enum import Enum
+from functools import partial
 from itertools import cycle
 from pathlib import Path
+from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -27,6 +30,7 @@ from tests.connectors.direct_servers import Order, Shop, Totals
 from tests.released.test_together import released, releases_from  # noqa: F401  # a fixture
 from tests.support.cluster import cluster
 from tests.support.cluster import palm as run_palm
+from tests.support.examples_from_seeds import random_examples
 
 
 def write_orders(path, count, quantity=lambda id: 1, customer=lambda id: f"c{id % 7}"):
@@ -175,6 +179,28 @@ def test_job_waits_if_its_only_worker_restarts_while_it_opens(sim, job, monkeypa
     sim.at(10, lambda: getattr(sim, fault)(worker.name))
     sim.at(35, lambda: sim.restart(worker.name))
     assert job(into=Files(sim.folder / "out/{id}.jsonl", partition_by=partition_by)).ledger.delivered == 20
+
+
+@random_examples(30)
+def test_job_writes_each_row_once_whenever_its_workers_restart(seed):
+    rng = Random(seed)
+    open_files = Files.open
+
+    def open_slowly(files, context):
+        time.sleep(20)
+        open_files(files, context)
+
+    with Simulation(seed=seed) as sim, patch.object(Files, "open", open_slowly):
+        count = rng.choice([1, 1, 2])
+        for worker in sim.serve(Shop, name="shop", instances=count, allow_files=[sim.folder], service_s=0.2):
+            stops_at = rng.uniform(1, 45)
+            sim.at(stops_at, partial(rng.choice([sim.crash, sim.drain]), worker.name))
+            sim.at(stops_at + rng.uniform(10, 30), partial(sim.restart, worker.name))
+        orders = write_orders(sim.folder / "in.csv", 20)
+        bills = Files(sim.folder / "out/{id}.jsonl", partition_by=rng.choice([None, "note"]))
+        sim.client().run("job", orders, "shop.bill", into=bills, direct=True)
+        folders = {file.parent for file in (sim.folder / "out").rglob("*.jsonl")}
+        assert sorted(row["id"] for folder in folders for row in rows_in(folder)) == list(range(20))
 
 
 def test_job_stops_if_its_workers_are_replaced_by_ones_without_the_right(sim, job):
