@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -182,3 +183,12 @@ def test_bytes_function_is_served_without_a_wrapper() -> None:
 class Caller(RegisteredServer):
     def asks(self, payload: bytes) -> bytes:
         return self.call("a.b", payload)
+
+
+def test_new_option_turns_the_fast_paths_off() -> None:
+    @dataclass(frozen=True, slots=True, kw_only=True)
+    class WithNewOption(Options):
+        audited: bool = False
+
+    assert WithNewOption(rpc=True, at_most_once=True, rate=5).is_plain
+    assert not WithNewOption(audited=True).is_plain

@@ -88,15 +88,38 @@ class Options:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the function uses none of the options `retries`, `timeout`, `concurrency`, `batch` and `process`."""
-        return (
-            not self.retries
-            and self.timeout_ns is None
-            and self.concurrency is None
-            and self.batch is None
-            and not self.process
-        )
+        """Whether the fast paths can run the function, because it sets no option outside `_PLAIN_OPTIONS`."""
+        for option in fields(self):
+            if option.name not in _PLAIN_OPTIONS and getattr(self, option.name) != option.default:
+                return False
+        return True
 
+
+_PLAIN_OPTIONS = frozenset(
+    {
+        # These apply before a message runs, or to its payload and result.
+        "at_most_once",
+        "callers",
+        "cancellable",
+        "codec",
+        "cold_start_ns",
+        "finish",
+        "rate",
+        "rpc",
+        # These have no effect without `retries`.
+        "backoff_ns",
+        "given_max_backoff_ns",
+        "retry_on",
+        # These have no effect without `process`.
+        "name_of",
+        "runs_to_completion",
+        "shares_process",
+        # These appear only in statistics and messages.
+        "label",
+        "lost",
+    }
+)
+"""The options that the fast paths permit. A new option turns those paths off until it is listed here."""
 
 DEFAULT_OPTIONS = Options()
 
