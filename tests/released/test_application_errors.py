@@ -50,7 +50,7 @@ def loans(tmp_path_factory):
             yield deployment, client, url
 
 
-@pytest.mark.parametrize("release", [pytest.param(RELEASES[0], marks=pytest.mark.long), RELEASES[-1]])
+@pytest.mark.parametrize("release", [pytest.param(RELEASES[0], marks=pytest.mark.long), RELEASES[8]])
 def test_earlier_client_sees_an_ordinary_failure(loans, released):  # noqa: F811  # the fixture
     deployment, _, _ = loans
     called = deployment.start("call", "loans.get", "7", script=released)
@@ -58,7 +58,7 @@ def test_earlier_client_sees_an_ordinary_failure(loans, released):  # noqa: F811
     assert called.wait() == 1
 
 
-@pytest.mark.parametrize("release", [pytest.param(RELEASES[4], marks=pytest.mark.long), RELEASES[-1]])
+@pytest.mark.parametrize("release", [pytest.param(RELEASES[4], marks=pytest.mark.long), RELEASES[8]])
 @pytest.mark.parametrize("command", ["tasks show seven", "jobs show rows"])
 def test_earlier_release_reads_the_stored_error(loans, released, command):  # noqa: F811  # the fixture
     _, _, url = loans

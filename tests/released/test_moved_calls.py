@@ -39,7 +39,7 @@ with Client(sys.argv[2]) as client:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [RELEASES[2], RELEASES[-1]])
+@pytest.mark.parametrize("release", [RELEASES[2], RELEASES[8]])
 def test_contended_calls_run_once_and_cause_no_bad_frame(release: str, run_folder: Path, tmp_path: Path) -> None:
     tree, server = tree_of(release, run_folder), tmp_path / "work.py"
     server.write_text(SERVER)

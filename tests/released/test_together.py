@@ -19,8 +19,19 @@ from tests.released import keyed
 from tests.released.trees import tree_of
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
 
-RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2", "c0e285a0", "22b156fa", "24c9d519", "2e9dc402", "d30bc01d"]
-"""The commits of all releases, from 0.1.0 to 0.9.0."""
+RELEASES = [
+    "c6dcf6d",
+    "111f6cd",
+    "334e9b3d",
+    "b3be1ae2",
+    "c0e285a0",
+    "22b156fa",
+    "24c9d519",
+    "2e9dc402",
+    "d30bc01d",
+    "4063a9e8",
+]
+"""The commits of all releases, from 0.1.0 to 0.10.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
