@@ -42,6 +42,9 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"retry_on": ()}, "'f': retry_on is (); expected one or more exception types"),
     ({"callers": "one"}, "'f': callers is 'one'; expected a list of names: ['one']"),
     ({"at_most_once": True, "retries": 1}, "'f' has at_most_once and retries=1: use only one of them"),
+    ({"batch": 8, "bisect": 1}, "'f': bisect is 1; expected True or False"),
+    ({"bisect": True}, "'f' has bisect=True but no batch to split: add batch=N"),
+    ({"batch": 8, "bisect": True, "at_most_once": True}, "'f' has at_most_once and bisect=True, which runs messages"),
 ]
 
 

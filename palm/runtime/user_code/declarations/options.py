@@ -43,6 +43,7 @@ class Options:
     functions have no limit.
     """
     batch: int | None = None
+    bisect: bool = False
     codec: str = ""
     """The codec's name, or empty to use the function's type hints."""
     process: bool = False
@@ -139,6 +140,7 @@ def function(
     at_most_once: bool = False,
     concurrency: int | None = None,
     batch: int | None = None,
+    bisect: bool = False,
     codec: str = "",
     process: bool = False,
     callers: Collection[str] | None = None,
@@ -161,6 +163,7 @@ def function(
     at_most_once: bool = False,
     concurrency: int | None = None,
     batch: int | None = None,
+    bisect: bool = False,
     codec: str = "",
     process: bool = False,
     callers: Collection[str] | None = None,
@@ -192,6 +195,8 @@ def function(
             thread-safe.
         batch: Call the function with a list of up to this many payloads. The function returns a list with one item per
             payload: a result, None, a list of results, or an exception. Raising an exception fails the whole batch.
+        bisect: If a batch raises, run it again in halves, until each error belongs to one message. This uses no
+            `retries`. A message can then run several times, so the function must have no side effects.
         codec: The encoding of payloads and results: `"bytes"`, `"text"`, `"json"` or `"pickle"`. By default, the
             encoding is chosen from the function's type hints. Unpickling can run arbitrary code, so use `"pickle"`
             only if you trust every sender.
@@ -220,8 +225,8 @@ def function(
         @palm.function(retries=3, retry_on=ConnectionError, timeout=2)
         def fetch(self, url: str) -> bytes: ...
 
-    A function cannot have both `at_most_once` and `retries`, a generator cannot have `batch`, and an `async def`
-    function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
+    A function with `at_most_once` cannot have `retries` or `bisect`, a generator cannot have `batch`, and an
+    `async def` function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
     `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
     a numpy array with one row per message.
 
@@ -237,6 +242,7 @@ def function(
             _check_integer(name, "batch", batch, 1, MAX_BATCH)
             if inspect.isgeneratorfunction(decorated) or inspect.isasyncgenfunction(decorated):
                 raise BadRequest(f"function {name!r} has batch={batch} and yields: return a list of lists instead")
+        _check_bisect(name, bisect, batch, at_most_once)
         if process and is_async_def(decorated):
             raise BadRequest(
                 f"function {name!r} has process=True and is async: child processes are for CPU-bound code, "
@@ -264,6 +270,7 @@ def function(
             at_most_once=at_most_once,
             concurrency=concurrency,
             batch=batch,
+            bisect=bisect,
             codec=codec,
             process=process,
             callers=(
@@ -327,6 +334,17 @@ def _check_integer(name: str, option: str, value: object, minimum: int, maximum:
     if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= maximum:
         raise BadRequest(
             f"function {name!r}: {option} is {value!r}; expected a whole number from {minimum} to {maximum}"
+        )
+
+
+def _check_bisect(name: str, bisect: object, batch: int | None, at_most_once: bool) -> None:
+    if not isinstance(bisect, bool):
+        raise BadRequest(f"function {name!r}: bisect is {bisect!r}; expected True or False")
+    if bisect and batch is None:
+        raise BadRequest(f"function {name!r} has bisect=True but no batch to split: add batch=N, or remove bisect")
+    if bisect and at_most_once:
+        raise BadRequest(
+            f"function {name!r} has at_most_once and bisect=True, which runs messages again: use only one of them"
         )
 
 
