@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
 from palm.sim.user_code.processes.forking import Copies, engine_class, is_cache, is_peewee_database, replace_pool
+from palm.sim.user_code.processes.mapped_classes import is_mapped
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
     Part,
@@ -230,6 +231,8 @@ def _classes_of(module: ModuleType) -> list[type]:
 
 
 def _is_plain_class(kind: type) -> bool:
+    if is_mapped(kind):
+        return False
     return type(kind) in (type, ABCMeta) or package_of(type(kind)) in ("palm", "typing") or has_users_class(kind)
 
 
