@@ -31,7 +31,8 @@ services:
 
   gateway:
     image: ${PALM_IMAGE:-palm}
-    command: gateway --host 0.0.0.0 --behind-proxy --token-file /run/secrets/token --json-logs
+    # To refuse an overload early, add --timeout SECONDS with a value below your callers' own timeouts.
+    command: gateway --host 0.0.0.0 --behind-proxy --token-file /run/secrets/token --content-types --json-logs
     environment:
       PALM_ETCD: registry:2379
     secrets: [token]

@@ -134,7 +134,8 @@ spec:
           image: palm
           imagePullPolicy: IfNotPresent
           # The empty host means all addresses, IPv4 and IPv6. --wait lets a call wait for a server that is scaled to zero.
-          args: [gateway, --host, "", --behind-proxy, --token-file, /run/secrets/palm/token, --wait, "60", --json-logs]
+          # To refuse an overload early, add --timeout SECONDS with a value below your callers' own timeouts.
+          args: [gateway, --host, "", --behind-proxy, --token-file, /run/secrets/palm/token, --wait, "60", --content-types, --json-logs]
           lifecycle:
             preStop: # new connections keep arriving until every node has removed the pod from its Service
               exec: { command: [sleep, "10"] }

@@ -13,7 +13,7 @@ from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler
 
 from palm.gateway.body import defer_continue
-from palm.gateway.calls import CallRoutes
+from palm.gateway.calls import CallRoutes, CallSettings
 from palm.gateway.dead_letters import DeadLetterRoutes
 from palm.gateway.drain import SHUTDOWN_ERRORS_S, Drain
 from palm.gateway.function_schemas import function_schemas
@@ -42,7 +42,13 @@ class Gateway:
     """The HTTP side of `palm gateway`. `app` is the aiohttp application."""
 
     def __init__(
-        self, client: RemoteClient, namespace: str, tokens: Tokens, memory: MemoryBudget, public_urls: Collection[str]
+        self,
+        client: RemoteClient,
+        namespace: str,
+        tokens: Tokens,
+        memory: MemoryBudget,
+        public_urls: Collection[str],
+        call_settings: CallSettings,
     ) -> None:
         self._client = client
         self._drain = Drain()
@@ -50,8 +56,8 @@ class Gateway:
         self._monitoring = Monitoring(client, store, JournalWatch(copy(client.task_table)), namespace)
         self._websockets = WebSocketRoute(client, memory)
         self._guard = Guard(tokens, public_urls)
-        calls = self._calls = CallRoutes(client, memory, self._drain)
-        letters = DeadLetterRoutes(store, client)
+        calls = self._calls = CallRoutes(client, memory, self._drain, call_settings)
+        letters = DeadLetterRoutes(store, client, call_settings.timeout_s)
         routes = [
             (Scope.CALL, web.post("/call/{route}", calls.call, expect_handler=defer_continue)),
             (Scope.CALL, web.post("/job/{route}", calls.job, expect_handler=defer_continue)),

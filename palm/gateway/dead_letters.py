@@ -21,9 +21,10 @@ PREVIEW_BYTES = 10_000
 class DeadLetterRoutes:
     """The HTTP handlers that read, delete and replay one dead letter, under `/dead-letters/ID`."""
 
-    def __init__(self, store: DeadLetterStore, client: AsyncClient) -> None:
+    def __init__(self, store: DeadLetterStore, client: AsyncClient, timeout_s: float | None) -> None:
         self._store = store
         self._client = client
+        self._timeout_s = timeout_s
 
     async def read(self, request: web.Request) -> web.Response:
         """`GET /dead-letters/ID`: return the dead letter, with the start of its payload as text."""
@@ -42,9 +43,10 @@ class DeadLetterRoutes:
         """
         stored = await self._load(request)
         job = self._client.job([stored.letter.payload], stored.letter.route, headers=stored.headers)
+        timeout_s = request_params.timeout(request, self._timeout_s)
         count, first = 0, b""
         try:
-            async with aclosing(self._client.submit(job, timeout=request_params.timeout(request))) as results:
+            async with aclosing(self._client.submit(job, timeout=timeout_s)) as results:
                 async for result in results:
                     first = first if count else result
                     count += 1

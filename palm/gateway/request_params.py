@@ -51,11 +51,13 @@ def path_prefix(request: web.Request) -> str:
     return prefix if _PATH_PREFIX.fullmatch(prefix) else ""
 
 
-def timeout(request: web.Request) -> float | None:
-    """Return the `Palm-Timeout` header in seconds. Raises BadRequest if the value is not a positive number."""
+def timeout(request: web.Request, default_s: float | None) -> float | None:
+    """Return the `Palm-Timeout` header in seconds, or `default_s` if it is absent. Raises BadRequest if the value is
+    not a positive number.
+    """
     text = request.headers.get(TIMEOUT)
     if text is None:
-        return None
+        return default_s
     try:
         return check_seconds(TIMEOUT, float(text))
     except ValueError as error:

@@ -10,6 +10,7 @@ from typing import Self
 from aiohttp import HttpVersion11, hdrs, web
 from multidict import CIMultiDict
 
+from palm.gateway.media_types import MediaType
 from palm.gateway.memory import Reservation
 
 HEADERS = {
@@ -23,7 +24,7 @@ HEADERS = {
 }
 """The headers of every response."""
 
-_RESULT_HEADERS = CIMultiDict({hdrs.CONTENT_TYPE: "application/octet-stream", **HEADERS})
+_RESULT_HEADERS = {media_type: CIMultiDict({hdrs.CONTENT_TYPE: media_type, **HEADERS}) for media_type in MediaType}
 
 BATCH_BYTES = 1 << 16
 """The maximum number of bytes buffered for the connection. Further results stay in the job's buffer."""
@@ -41,7 +42,9 @@ disconnects the client. The time is limited because the unsent result occupies m
 _FLUSH_POLL_S = 0.01
 
 
-async def send_result(request: web.Request, result: bytes, reservation: Reservation) -> web.StreamResponse:
+async def send_result(
+    request: web.Request, result: bytes, reservation: Reservation, media_type: MediaType = MediaType.BYTES
+) -> web.StreamResponse:
     """Respond with the result of a call.
 
     A large result is completely written before this function returns. While the result is being written, its size is
@@ -49,9 +52,9 @@ async def send_result(request: web.Request, result: bytes, reservation: Reservat
     """
     # aiohttp leaves out the body for HEAD, but not from a streamed response.
     if len(result) <= SLICE_BYTES or request.method == hdrs.METH_HEAD:
-        return web.Response(body=result, headers=_RESULT_HEADERS)
+        return web.Response(body=result, headers=_RESULT_HEADERS[media_type])
     reservation.hold_result(len(result))
-    response = web.StreamResponse(headers=_RESULT_HEADERS)
+    response = web.StreamResponse(headers=_RESULT_HEADERS[media_type])
     response.content_length = len(result)
     await response.prepare(request)
     try:

@@ -15,6 +15,7 @@ from palm.core.peers.address import is_loopback
 from palm.errors import BadRequest
 from palm.gateway.app import Gateway
 from palm.gateway.body import CHUNK_BYTES
+from palm.gateway.calls import CallSettings
 from palm.gateway.certificate import Certificate
 from palm.gateway.http_connection import HttpConnection
 from palm.gateway.http_log import hide_request_text
@@ -77,6 +78,7 @@ async def serve(
     namespace: str,
     settings: ListenSettings,
     memory: MemoryBudget,
+    call_settings: CallSettings,
     *,
     stop: asyncio.Event,
     drain_s: float,
@@ -94,7 +96,7 @@ async def serve(
     tokens = Tokens(settings.token_files)
     tls = Certificate(settings.tls_cert, settings.tls_key) if settings.tls_cert else None
     hide_request_text()
-    gateway = Gateway(client, namespace, tokens, memory, settings.public_urls)
+    gateway = Gateway(client, namespace, tokens, memory, settings.public_urls, call_settings)
     runner = web.AppRunner(
         gateway.app,
         handler_cancellation=True,  # a client that disconnects cancels its call or job

@@ -37,6 +37,8 @@ class DeclaredTypes(NamedTuple):
 
     `takes_table` is `arrow` or `pandas` if the argument is a table, and `returns_table` is true for a table or an
     array. Instances of releases up to 0.7.0 accept and return those too, but do not say so.
+
+    `returns_json` is true if the result is JSON. Instances of releases up to 0.10.0 say so only through `has_marks`.
     """
 
     argument: StringForm = StringForm.OTHER
@@ -46,11 +48,13 @@ class DeclaredTypes(NamedTuple):
     has_marks: bool = False
     takes_table: str = ""
     returns_table: bool = False
+    returns_json: bool = False
 
     def __str__(self) -> str:
         flags = f"{'?' * self.is_optional}{'!' * self.is_none}{'*' * self.has_marks}"
         tables = f"{_TABLE_LETTERS.get(self.takes_table, '')}{'R' * self.returns_table}"
-        return f"{self.argument}{self.result}{flags}{tables}"
+        json = "J" if self.returns_json and not self.has_marks else ""
+        return f"{self.argument}{self.result}{flags}{tables}{json}"
 
 
 UNDECLARED = DeclaredTypes()
@@ -70,6 +74,7 @@ def parse_declared(text: str) -> DeclaredTypes:
             "*" in text,
             takes_table=next((library for library, letter in _TABLE_LETTERS.items() if letter in text), ""),
             returns_table="R" in text,
+            returns_json="J" in text or "*" in text,
         )
     except ValueError:
         return UNDECLARED
