@@ -40,7 +40,7 @@ def test_results_after_a_lost_batch_wait_for_the_answer() -> None:
 
 
 def test_diverging_run_is_ignored() -> None:
-    """A second run with different results does not fail the call, because the first run may still answer."""
+    """None of its results is delivered, and the first run's answer counts if it precedes the cancellation."""
     known = StreamedResults()
     assert partial_results(known, 0, b"a", b"b") == (b"a", b"b")
     assert partial_results(known, 0, b"x") == ()

@@ -212,8 +212,14 @@ REPORT_COUNTS_REPEATS = Difference(
     "0.9.0 reported only that each message was delivered once, even if most had run twice.",
     ("tests/cli/test_simulate.py::test_json_prints_one_object_per_seed",),
 )
+LARGE_RESULTS_ARE_STREAMED = Difference(
+    "a result of up to 1 MiB is streamed while its function runs",
+    "0.10.0 held back a result of over 64 KiB and all later ones, so a feed that does not end delivered nothing more.",
+    ("tests/server/test_stream.py::test_large_result_and_later_ones_arrive_at_the_end",),
+)
 
 ACCEPTED = (
+    LARGE_RESULTS_ARE_STREAMED,
     REPORT_COUNTS_REPEATS,
     REAL_RUN_TAKES_ENV,
     EMPTY_FLOATS_STAY_FLOATS,

@@ -18,7 +18,7 @@ from tests.support.examples import seeds
 WORDS = [b"a", b"boat", b"in", b"the", b"harbour"]
 INTERVAL_S = 0.2
 MAX_DELAY_S = 0.1
-"""Results are sent every 50 ms."""
+"""A result waits for at most 50 ms."""
 
 
 class Streamer(RegisteredServer):
@@ -65,11 +65,6 @@ class Streamer(RegisteredServer):
     def emit_at_once(self, message):
         for number in range(int(message)):
             yield b"%d" % number
-
-    def emit_large(self, message):
-        for size in (10, 100_000, 10):
-            yield bytes(size)
-            time.sleep(INTERVAL_S)
 
     def forward(self, message):
         return message
@@ -269,14 +264,6 @@ def test_many_results_and_a_returned_one_are_delivered() -> None:
         results = client.stream("streamer.emit_at_once", 20_000, returns=int)
         assert list(results) == list(range(20_000)) and results.job.ledger.delivered == 1
         assert list(client.stream("streamer.forward", b"x")) == [b"x"]
-
-
-def test_large_result_and_later_ones_arrive_at_the_end() -> None:
-    """This limits their cost on the link."""
-    with simulate(Streamer, name="streamer") as sim:
-        received = timed(sim, sim.client(), "streamer.emit_large")
-        assert [len(result) for result, _ in received] == [10, 100_000, 10]
-        assert [after_s > 2 * INTERVAL_S for _, after_s in received] == [False, True, True]
 
 
 @pytest.mark.parametrize("taken", [0, 2])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import Any, AsyncIterable, Callable, Iterable, Literal, Sequence
 
 from palm.core.effect import Deliver
@@ -369,9 +370,15 @@ class JobRunner:
         self._put(chunk, outcomes.in_order)
 
     def _deliver_early(self, results: Early) -> None:
-        chunk = None if self._streamed_results is None else self._streamed_results.filter_partial(results)
-        if chunk is not None and self._failure_log is None:
+        streamed, engine = self._streamed_results, self.engine
+        if streamed is None or engine is None or self._failure_log is not None:
+            return
+        chunk = streamed.filter_partial(results)
+        if chunk is not None:
             self._put(chunk)
+        elif streamed.has_diverged:
+            # Not at once: if these results precede a failure, the caller should get that failure, which follows now.
+            engine.host.call_soon(partial(engine.cancel, results.number))
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
         if self.buffer.put(chunk, in_order) and self.engine is not None:

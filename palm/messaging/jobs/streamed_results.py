@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from palm.core.message import Early, Status
@@ -19,10 +20,10 @@ class StreamedResults:
     """
 
     def __init__(self) -> None:
-        self._delivered: tuple[bytes, ...] = ()
-        self._has_diverged = False
-        """Whether a second execution of the function produced different results. If so, no more partial results are
-        delivered until the final reply or the next execution.
+        self._delivered: list[bytes] = []
+        self.has_diverged = False
+        """Whether a second execution of the function has produced different results. If so, no more partial results are
+        delivered, and the message should be cancelled.
         """
 
     def filter_partial(self, early: Early) -> Chunk | None:
@@ -32,10 +33,10 @@ class StreamedResults:
         overlap = len(self._delivered) - early.first
         if overlap < 0:
             return None  # earlier results were lost
-        self._has_diverged &= early.first > 0  # another execution is compared from its start
-        self._has_diverged |= self._delivered[early.first :][: len(early.results)] != early.results[:overlap]
-        new_results = early.results[overlap:]
-        if self._has_diverged or not new_results:
+        repeated, new_results = early.results[:overlap], early.results[overlap:]
+        if tuple(self._delivered[early.first : early.first + len(repeated)]) != repeated:
+            self.has_diverged = True
+        if self.has_diverged or not new_results:
             return None
         self._delivered += new_results
         return [early.sequence], [PartialResults(new_results)], [Status.MANY]
@@ -45,16 +46,22 @@ class StreamedResults:
         contradicts the results that were already delivered.
         """
         sequences, payloads, statuses = reply
+        if self.has_diverged and statuses is not None and statuses[0] == Status.CANCELLED:
+            return self._fail(sequences, route)
         if not self._delivered or statuses is not None and statuses[0] not in (Status.OK, Status.MANY):
             return reply, None
         [payload] = payloads
         results: Any = payload if isinstance(payload, tuple) else (payload,)
         count = len(self._delivered)
-        if results[:count] == self._delivered:
+        if results[:count] == tuple(self._delivered):
             return (sequences, [results[count:]], [Status.MANY]), None
+        return self._fail(sequences, route)
+
+    def _fail(self, sequences: Sequence[int], route: Route) -> tuple[Chunk, MessageFailed]:
         error = MessageFailed(
             f"message to {' -> '.join(map(str, route))}: the function ran again and its results differ from the "
-            f"{count} already received: discard those and call it again (or make the function deterministic)"
+            f"{len(self._delivered)} already received: discard those and call it again (or make the function "
+            "deterministic)"
         )
         error.sequence, error.definite = sequences[0], False
         return (sequences, [()], [Status.MANY]), error
