@@ -320,6 +320,10 @@ class ScenarioItem(pytest.Item):
         self.user_properties.append(("trace", result.trace_hash))
         if result.verdict is not Verdict.HOLDS:
             raise ScenarioFailed(result, self._shrink(result) if result.verdict is Verdict.BROKEN else "")
+        if result.total_failure:
+            from palm.testing.weak_tests import WeakTestWarning
+
+            self.warn(WeakTestWarning(result.total_failure))
 
     def _shrink(self, result: Result) -> str:
         from palm.errors import HarnessError

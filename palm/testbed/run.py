@@ -16,6 +16,7 @@ from palm.errors import ScenarioError
 from palm.net.system.parent_death import has_parent_death_signal
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, worst_verdict
+from palm.scenario.checks.total_failure import describe_total_failure
 from palm.scenario.expectations import Expect
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
 from palm.scenario.run.steps import Script
@@ -58,6 +59,11 @@ class RealResult:
     wall_s: float
     repeated: int = 0
     """The number of messages that ran more than once."""
+
+    @property
+    def total_failure(self) -> str:
+        """A warning if every message failed. It does not affect the verdict."""
+        return describe_total_failure(self.ledger, self.history)
 
 
 def run_real(

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from palm.sim.linearizable import Operation, linearizable
 from palm.sim.rollout import Rollout
 from palm.testing.explorer.decorator import explore
-from palm.testing.explorer.session import WeakTestWarning
 from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, befall, inject_faults
 from palm.testing.harness import Harness
 from palm.testing.reduction import check_reduction
 from palm.testing.rules import ledger_is_exact, nothing_is_open
 from palm.testing.simulate import Link, Simulation, simulate
+from palm.testing.weak_tests import WeakTestWarning
 
 if TYPE_CHECKING:
     from palm.testing.machine import PalmMachine

@@ -25,8 +25,8 @@ from palm.testing import rules
 from palm.testing.empty_directory import empty_directory_hint
 from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.runner import restored_environment
-from palm.testing.explorer.session import WeakTestWarning
 from palm.testing.simulate import Simulation
+from palm.testing.weak_tests import WeakTestWarning
 
 SETTLE_S = 10.0
 """The time that the test waits after a job's last result, so that every process learns that the job has ended. The wait

@@ -72,6 +72,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     results.
     """
     from palm.cli.simulate.sweep import worst_exit_code
+    from palm.cli.simulate.verdict import print_warning
     from palm.scenario.run.simulation import run
     from palm.testbed.compare import checks_side_by_side, measurements
     from palm.testbed.run import run_real
@@ -87,6 +88,9 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
         return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
     print_text(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_option(args.scale)}")
     print_text(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
+    for world, warning in (("in the simulator", sim.total_failure), ("on real processes", real.total_failure)):
+        if warning:
+            print_warning(f"{world}, {warning}")
     if real.unsupported:
         _show_omissions(real)
         return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
@@ -109,10 +113,11 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
 
 
 def _show(result: RealResult, path: str, scale: float) -> None:
-    from palm.cli.simulate.verdict import print_checks
+    from palm.cli.simulate.verdict import print_checks, print_warning
 
     print_text(f"palm simulate {path} --seed {result.seed} --world real{_scale_option(scale)}")
     print_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)
+    print_warning(result.total_failure)
     _show_omissions(result)
     if result.unsupported:
         return

@@ -35,6 +35,7 @@ def print_result(result: Result, path: str) -> None:
     """Print the command that reproduces the run, the verdict, each check with its reason, and the statistics."""
     print_text(f"palm simulate {path} --seed {result.seed}")
     print_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
+    print_warning(result.total_failure)
     if result.random_faults:
         print_text("\n  ".join(["generated faults", *result.random_faults]))
     for line in result.unfinished:
@@ -55,6 +56,12 @@ def print_checks(verdict: Verdict, title: str, checks: Sequence[CheckResult]) ->
     for check in checks:
         label = _colored(f"{_LABELS[check.verdict.value]:>7}", check.verdict.value)
         print(f"  {label}  {printable_lines(f'{check.check:<{width}}  {check.why}')}")
+
+
+def print_warning(text: str) -> None:
+    """Print a warning about a run, unless `text` is empty."""
+    if text:
+        print(f"{_colored('WARNING', 'broken')} {printable_lines(text)}")
 
 
 def _colored(text: str, verdict: str) -> str:

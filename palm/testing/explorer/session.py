@@ -13,21 +13,7 @@ from palm.testing.explorer.exploration import Exploration, Failure, Options
 from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.plan import Plan
 from palm.testing.simulate import Simulation
-
-
-class WeakTestWarning(UserWarning):
-    """Warns that a test passed under `explore` or `PalmMachine` but may be too weak to reveal bugs, for example
-    because a server instance got no work, or no message succeeded.
-
-    Under `explore`, the reasons are:
-
-    - Some source lines got no fault, because the budget ended first. The warning lists them.
-    - A run differed from the first one before its fault. Usually a library's cache or another global has survived, and
-      later runs skip the code that filled it. Reset it at the start of the test.
-    - An instance got no work, or no fault touched a message.
-    - The two versions of an upgrade never ran at the same time.
-    - A server had effects that the simulator cannot intercept.
-    """
+from palm.testing.weak_tests import WeakTestWarning as WeakTestWarning
 
 
 class Session:

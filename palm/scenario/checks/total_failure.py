@@ -1,0 +1,20 @@
+"""Notices a run in which every message failed. Its checks may all hold, although no function did its work."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from palm.core.ledger import Ledger
+from palm.sim.history import ENDS, History
+
+
+def describe_total_failure(ledger: Ledger, history: History) -> str:
+    """Return a warning with the most frequent cause if every message of a run failed, and otherwise ""."""
+    if not ledger.sent or ledger.delivered or ledger.in_flight:
+        return ""
+    warning = f"every message failed ({ledger.sent} of {ledger.sent})"
+    causes = Counter(entry.detail or entry.kind.value for entry in history.entries if entry.kind in ENDS)
+    if not causes:  # the jobs of a scenario's programs have no entries
+        return warning
+    [(cause, _)] = causes.most_common(1)
+    return f"{warning}; the most frequent cause: {cause}"

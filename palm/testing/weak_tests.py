@@ -1,0 +1,16 @@
+"""The warning for a test that has passed without proving much."""
+
+
+class WeakTestWarning(UserWarning):
+    """Warns that a simulated test passed but may be too weak to reveal bugs, for example because a server instance
+    failed to start or got no work, or no message succeeded.
+
+    Under `explore`, the reasons are:
+
+    - Some source lines got no fault, because the budget ended first. The warning lists them.
+    - A run differed from the first one before its fault. Usually a library's cache or another global has survived, and
+      later runs skip the code that filled it. Reset it at the start of the test.
+    - An instance got no work, or no fault touched a message.
+    - The two versions of an upgrade never ran at the same time.
+    - A server had effects that the simulator cannot intercept.
+    """
