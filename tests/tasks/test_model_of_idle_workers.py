@@ -332,3 +332,28 @@ def test_worker_listens_only_once_it_has_reached_the_journal() -> None:
         assert not subscribe.called
         fleet.sim.run(2)
         assert subscribe.call_count == 1
+
+
+@random_examples(4)
+def test_failing_worker_gets_at_most_twice_its_share_of_the_tasks(seed: int) -> None:
+    """The healthy workers are busy and have free slots, so the failing one is the only one that is idle."""
+    rng = Random(seed)
+    workers = rng.choice([5, 8])
+    instances = []
+
+    class Threads(palm.RegisteredServer):
+        def on_start(self) -> None:
+            instances.append(self)
+
+        @palm.function(concurrency=8)
+        def nap(self, task: tuple[str, float]) -> None:
+            if self is instances[0]:
+                raise OSError("this worker's disk is full")
+            time.sleep(task[1])
+
+    with Simulation(seed=seed) as sim:
+        fleet = Fleet(sim, workers, 0, is_django=False, server=Threads)
+        for index in range(8 * workers):
+            fleet.add(str(index), 60)
+            sim.run(rng.uniform(0.2, 0.7))
+        assert len(fleet.client.tasks(state="failed")) <= 16

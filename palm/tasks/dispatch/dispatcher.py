@@ -275,7 +275,7 @@ class Dispatcher:
         return all(lane in self._missing for lane in self._lanes.pending)
 
     def _read_notices(self) -> None:
-        self._inbox.set_busy(self._would_overlap)
+        self._inbox.set_busy(self._should_yield_turn)
         is_idle = self._is_idle
         if is_idle:
             self._has_claimed = False
@@ -313,15 +313,17 @@ class Dispatcher:
 
     def _announce_status(self, tx: TaskTransaction) -> None:
         """Tell the other dispatchers if this one has become busy or idle. That is never worth its own transaction."""
-        self._inbox.set_busy(self._would_overlap)
+        self._inbox.set_busy(self._should_yield_turn)
         if text := self._inbox.take_status():
             tx.publish(notices.receipt_channel(tx.namespace, self._server), text)
 
     @property
-    def _would_overlap(self) -> bool:
-        """Whether a new task could join others, which are running here or are about to follow the finished ones."""
+    def _should_yield_turn(self) -> bool:
+        """Whether to count as busy, because a new task could fail here, or join others that run or are about to."""
         if not self._can_overlap_tasks:
             return False
+        if self._local.failing:  # it is always idle, and would get the first turn for every task
+            return True
         if len(self._held.ids) > len(self._held.outcomes):
             return True
         return bool(self._held.outcomes) and not self._is_idle
