@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import cached_property, lru_cache, partial
-from itertools import chain
 from types import GeneratorType
 from typing import Any, Callable, Generator, Iterator, Sequence
 
@@ -52,6 +51,7 @@ def generated(payload):
                     {extractions}
                     if {checks}:
                         cells += ({values},)
+                        del record
                         continue
             except AttributeError:
                 pass
@@ -184,7 +184,10 @@ def _encode_rest(
     """Yield all encoded results of a generator that has yielded the results in `cells`, and then `record`."""
     with closing(generator):
         yield from encode_cells(fields, cells)
-        yield from encode(chain([record], generator))
+        encoded = list(encode(iter([record])))
+        del record  # it may hold a view of a buffer that the generator is about to close or resize
+        yield from encoded
+        yield from encode(generator)
 
 
 def _encoder_for(result_hint: Any, name: str) -> Function:

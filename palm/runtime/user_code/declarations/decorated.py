@@ -36,6 +36,7 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
             async with aclosing(function(*arguments, **keywords)) as values:
                 async for value in values:
                     yield value
+                    del value  # it may be a view of a buffer that the generator is about to close or resize
 
         return results
     if inspect.iscoroutinefunction(inner):
