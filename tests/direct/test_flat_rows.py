@@ -14,7 +14,7 @@ import pytest
 
 import palm
 from palm import Files
-from palm.direct.worker import attempt, flat_rows, outputs, ranges
+from palm.direct.worker import attempt, block_size, flat_rows, outputs, ranges
 from palm.direct.worker.flat_functions import FlatFunction
 from palm.runtime.client.observer import observe
 from palm.runtime.scheduler import Scheduler
@@ -177,6 +177,33 @@ def test_short_rows_do_not_make_long_blocks(sim, bypassed, monkeypatch, module, 
     monkeypatch.setattr(module, limit, 20)
     run_pricing(sim, 300)
     assert sum(bypassed) == 300 and max(bypassed) < 40
+
+
+class Printing(palm.RegisteredServer):
+    """Each function's results have about 1,000 bytes for each row."""
+
+    def returned(self, order: Order) -> Order:
+        return Order(order.id, "x" * 1000)
+
+    def yielded(self, order: Order) -> Iterator[Order]:
+        for _ in range(10):
+            yield Order(order.id, "x" * 85)
+
+    def encoded(self, order: Order) -> dict:
+        return {"id": order.id, "customer": "x" * 1000}
+
+
+@pytest.mark.parametrize("function", ["returned", "yielded", "encoded"])
+def test_large_results_make_short_blocks(sim, bypassed, monkeypatch, function):
+    monkeypatch.setattr(block_size, "MAX_RESULT_BYTES", 20_000)
+    sim.serve(Printing, name="shop", allow_files=[sim.folder], service_s=0)
+    source, into = write_orders(sim.folder / "in.csv", 300), Files(sim.folder / "out/{id}.parquet")
+
+    sim.client().run("job", source, f"shop.{function}", into=into, direct=True)
+
+    ids = pyarrow.parquet.read_table(sim.folder / "out")["id"].to_pylist()
+    assert ids == sorted(list(range(300)) * (10 if function == "yielded" else 1))
+    assert sum(bypassed) == 300 and 10 < max(bypassed) < 40
 
 
 def test_unreadable_rows_do_not_keep_blocks_short(sim, bypassed):

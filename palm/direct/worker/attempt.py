@@ -220,7 +220,8 @@ class Attempt:
             if can_run_again and not outputs.reserve(block.rows, block.outcomes):
                 block.outcomes[:] = [None] * len(block.outcomes)  # leave it to the next attempt
             rest.add(block)
-            outputs.add(block.rows, block.outcomes)
+            result_bytes = outputs.add(block.rows, block.outcomes)
+            calls.block_size.record_results(len(block.outcomes), result_bytes)
             turn.is_full = outputs.is_full
         self._step.begin(subject, "writing")
         outputs.finish()

@@ -93,7 +93,8 @@ class Outputs:
         self._reserved_bytes += size_bytes
         return True
 
-    def add(self, rows: Rows, outcomes: list[Outcome]) -> None:
+    def add(self, rows: Rows, outcomes: list[Outcome]) -> int:
+        """Add a block's outcomes, and return about how many bytes its results have."""
         if not self._answer.delivered:
             self._answer.leading_failures = len(self._answer.failures)
         classes = classes_of(outcomes)
@@ -104,17 +105,20 @@ class Outputs:
         self._answer.delivered += len(block.outcomes)
         if rows.bundled_rows and outcomes[0] is not None:
             self._answer.bundled_rows += rows.bundled_rows
-        if not self._sinks or not block.outcomes:
-            return
+        if not block.outcomes:
+            return 0
         if classes <= {list, tuple} and not any(block.outcomes):  # no row has a result
-            return
-        self._waiting.append(block)
-        self._waiting_rows += len(block.outcomes)
-        self._waiting_bytes += max(rows.size_bytes, _estimate_bytes(rows.result_cells, len(self.flat_fields)))
+            return 0
+        size_bytes = max(rows.size_bytes, _estimate_bytes(rows.result_cells, len(self.flat_fields)))
         if classes != {tuple}:
-            self._waiting_bytes += _size_of(block.outcomes)
+            size_bytes += _size_of(block.outcomes)
+        if self._sinks:
+            self._waiting.append(block)
+            self._waiting_rows += len(block.outcomes)
+            self._waiting_bytes += size_bytes
         if self._waiting_rows >= BATCH_ROWS or self._waiting_bytes >= MAX_OUTPUT_BYTES:
             self._write_waiting()
+        return size_bytes
 
     def finish(self) -> None:
         self._write_waiting()
