@@ -15,7 +15,7 @@ from functools import partial
 from itertools import repeat
 from typing import Any, NamedTuple, TypeVar
 
-from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean
+from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean, with_context
 from palm.messaging.calls.caller import CALL_TIMEOUT_S
 from palm.messaging.core import ClientCore
 from palm.messaging.missing_servers import WAIT_WARNING_S
@@ -179,7 +179,7 @@ class TaskOperations:
         decoder = None if returns is None else ResultDecoder(returns)
         stored = yield from self.wait(id, timeout, wake)
         if stored.info.error is not None:
-            raise stored.info.error
+            raise with_context(stored.info.error)
         if decoder is None:
             return list(map(tidy_if_json, stored.results))
         decoder.source_form = stored.form

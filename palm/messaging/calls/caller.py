@@ -17,6 +17,7 @@ from palm.errors import (
     OverloadedTimeout,
     PalmError,
     WaitTimeout,
+    with_context,
     with_definite,
 )
 from palm.messaging.calls.call_job import CallJob, not_one_result
@@ -315,7 +316,7 @@ class Call:
             raise (yield from self._timeout_error(limits.timeout_s))
         if isinstance(answer, DeadlineExpired) and answer.definite:
             raise (yield from self._with_reason(answer))
-        raise answer
+        raise with_context(answer)
 
     def _with_reason(self, error: DeadlineExpired) -> Steps[PalmError]:
         """Add the reason why a call was still waiting in the client at its deadline."""

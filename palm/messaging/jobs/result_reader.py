@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Callable
 
+from palm.errors import with_context
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.message_outcomes import Outcome, OutcomeReader
 from palm.messaging.jobs.progress import ProgressBar
@@ -51,7 +52,7 @@ class ResultReader:
                     self._last_undecodable = sequence  # the results of one message are consecutive
                     job.counts.undecodable += 1
             if not is_result and job.errors == "raise":
-                raise value
+                raise with_context(value)
             if not is_result and job.errors == "skip":
                 return SKIPPED
         return value

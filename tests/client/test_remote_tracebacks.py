@@ -1,0 +1,101 @@
+"""The server's frames appear in a failed call's traceback, and hide nothing that the caller would otherwise see."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import pickle
+import sys
+import traceback
+import weakref
+
+import pytest
+
+import palm
+
+SOURCE_LINE = 'return {}["shelf"]'
+
+
+class Stock(palm.RegisteredServer):
+    def count(self, item: int) -> int:
+        return {}["shelf"]
+
+    def find(self, item: int) -> int:
+        raise palm.ApplicationError("no such item")
+
+
+async def read_stream(client):
+    return [result async for result in client.stream("stock.count", 1)]
+
+
+RAISING_FORMS = {
+    "call": lambda client: client.call("stock.count", 1),
+    "application error": lambda client: client.call("stock.find", 1),
+    "stream": lambda client: list(client.stream("stock.count", 1)),
+    "job": lambda client: list(client.map([1, 2], "stock.count")),
+    "task": lambda client: client.enqueue("stock.count", 1).result(),
+}
+ASYNC_FORMS = {
+    "call": lambda client: client.call("stock.count", 1),
+    "stream": read_stream,
+    "gather": lambda client: asyncio.gather(client.call("stock.count", 1)),
+    "wait_for": lambda client: asyncio.wait_for(client.call("stock.count", 1), 60),
+}
+
+
+def error_of(form, client) -> palm.HandlerFailed:
+    try:
+        form(client)
+    except palm.HandlerFailed as error:
+        return error
+    raise AssertionError("nothing has failed")
+
+
+@pytest.mark.parametrize("form", ["call", "stream", "job", "task"])
+def test_innermost_cause_has_the_errors_text_and_only_its_note_has_the_source(sim, form):
+    sim.serve(Stock)
+    original = error_of(RAISING_FORMS[form], sim.client())
+    for error in original, pickle.loads(pickle.dumps(original)):
+        cause = error.__cause__
+        assert cause.__cause__ is None and cause.__context__ is None
+        assert str(cause) == str(error) and "\n" not in str(cause) and SOURCE_LINE not in repr(cause)
+        assert SOURCE_LINE in cause.__notes__[0]
+        assert pickle.loads(pickle.dumps(cause)).__context__ is None
+
+
+@pytest.mark.parametrize("form", RAISING_FORMS)
+def test_traceback_shows_the_exception_that_was_being_handled(sim, capsys, form):
+    sim.serve(Stock)
+    try:
+        raise OSError("cache is unreadable")
+    except OSError:
+        error = error_of(RAISING_FORMS[form], sim.client())
+    sys.__excepthook__(type(error), error, error.__traceback__)
+    for printed in capsys.readouterr().err, "".join(traceback.format_exception(error)):
+        assert printed.count("OSError: cache is unreadable") == 1
+        assert error.remote_traceback.rstrip() in printed
+
+
+@pytest.mark.parametrize("form", ASYNC_FORMS)
+def test_logged_traceback_of_an_awaited_call_shows_the_exception_that_was_being_handled(sim, form):
+    async def logged() -> str:
+        try:
+            raise OSError("cache is unreadable")
+        except OSError:
+            with pytest.raises(palm.HandlerFailed) as caught:
+                await ASYNC_FORMS[form](client)
+        return "".join(traceback.format_exception(caught.value))
+
+    sim.serve(Stock)
+    client = sim.async_client()
+    printed = sim.complete(logged())
+    assert "OSError: cache is unreadable" in printed and SOURCE_LINE in printed
+
+
+def test_error_is_freed_without_the_garbage_collector():
+    gc.disable()
+    try:
+        error = weakref.ref(palm.HandlerFailed(kind="KeyError", text="", remote_traceback="frames"))
+        assert error() is None
+    finally:
+        gc.enable()
