@@ -24,6 +24,7 @@ from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.runtime.user_code.queues import fold
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.queues.plain_queue import PlainCall
+from palm.runtime.user_code.queues.reporter import Reporter
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import ResultCollector
 
@@ -32,6 +33,7 @@ SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and 
     "server's single message": [(ServerFastPath, "handle"), (Forwarder, "_send_single")],
     "unrecorded message": [(IdleFastPath, "try_handle")],
     "borrowed loop": [(SharedLoop, "borrow")],
+    "report at once": [(Reporter, "_has_one_message")],
     "unchecked bytes": [(Outcomes, "passes_bytes_through")],
 }
 NAMES = [*SHORTCUTS, "shared table", "early flush", "held outcome", "preemption"]
@@ -49,8 +51,8 @@ def install(patch) -> None:
     """Add the switches with `patch`, which is like `setattr`."""
 
     def switched(name, method):
-        def wrapper(*arguments):
-            result = method(*arguments) if name in ON else None
+        def wrapper(*arguments, **options):
+            result = method(*arguments, **options) if name in ON else None
             USED[name] += bool(result)
             return result
 

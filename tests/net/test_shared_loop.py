@@ -131,6 +131,46 @@ def test_worker_thread_reports_only_a_small_batch_itself(
         assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
 
 
+@pytest.mark.parametrize("kind", ["thread", "coroutine"])
+@pytest.mark.parametrize("loop_state", ["asleep", "busy"])
+def test_only_call_reports_its_outcome_itself_unless_the_loop_is_busy(
+    kind: str, loop_state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_return, has_tried = threading.Event(), threading.Event()
+    same_thread: SimpleQueue[bool] = SimpleQueue()
+
+    def function(item: object) -> int:
+        assert may_return.wait(LONG_S)
+        return threading.get_ident()
+
+    async def coroutine(item: object) -> int:
+        return function(item)
+
+    def done(index: int, thread: int) -> None:
+        same_thread.put(thread == threading.get_ident())
+
+    def try_to_borrow(wait: bool) -> bool:
+        is_borrowed = SharedLoop.borrow(shared, wait)
+        has_tried.set()
+        return is_borrowed
+
+    with running() as shared:
+        executor = ThreadExecutor(shared.loop, "letters")
+        assert shared.borrow()
+        if kind == "thread":
+            shared.call(executor.execute_in_threads, function, [0], done)
+        else:
+            shared.call(executor.execute_async, coroutine, [0], done)
+        monkeypatch.setattr(shared, "borrow", try_to_borrow)
+        if loop_state == "busy":
+            may_return.set()
+            assert has_tried.wait(LONG_S)
+        shared.give_back()
+        may_return.set()
+        assert same_thread.get(timeout=LONG_S) == (loop_state == "asleep")
+        assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
+
+
 def test_call_works_without_linux_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on macOS, the caller sends and the loop's own thread reads."""
     monkeypatch.delattr(os, "eventfd", raising=False)

@@ -274,8 +274,14 @@ class FunctionQueue:
                 call.is_reported = True
                 for index, item in enumerate(call.items):
                     self._stats.run_time_ns += call.run_time_ns
-                    self._report(item, outcomes[index])
+                    self._report_return(item, outcomes[index])
         self._dispatch()
+
+    def _report_return(self, item: RunningMessage, outcome: Any) -> None:
+        if isinstance(outcome, Raised):
+            self._report(item, outcome)
+        else:
+            self._context.reporter.finish_returned(item.invocation, item.index, outcome)
 
     def _report(self, item: RunningMessage, outcome: Any) -> None:
         if isinstance(outcome, Raised):

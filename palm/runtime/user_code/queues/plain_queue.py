@@ -95,7 +95,7 @@ class PlainCall(Invocation):
             reporter.finish_soon(self, [*ended], [*ended.values()])
 
     def done_async(self, index: int, outcome: Any) -> None:
-        self.queue.context.reporter.finish_soon(self, (index,), (outcome,))
+        self.queue.context.reporter.finish_returned(self, index, outcome)
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 

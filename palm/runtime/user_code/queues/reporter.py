@@ -97,6 +97,21 @@ class Reporter:
             self._host.call_soon(self._flush)
         self._pending.setdefault(invocation, []).append((indices, outcomes))
 
+    def finish_returned(self, invocation: Invocation, index: int, outcome: Any) -> None:
+        """Report the outcome of a message whose function has just returned.
+
+        The report waits for others to share its frame only if the instance has other messages.
+        """
+        if self._has_one_message(invocation):
+            self.finish(invocation, index, [outcome])
+        else:
+            self.finish_soon(invocation, (index,), (outcome,))
+
+    def _has_one_message(self, invocation: Invocation) -> bool:
+        """Whether the instance has only one unreported message, which belongs to this batch."""
+        batches_of_job = self.open[invocation.effect.batch.header.job]
+        return invocation.unfinished == 1 and len(batches_of_job) == 1 and len(self.open) == 1
+
     def finish_fold(
         self,
         invocation: Invocation,
