@@ -10,6 +10,8 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple, Sequence
 
+import palm
+
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS, PAGE, README = "bench/results.json", "docs/performance.md", "README.md"
 TABLE = re.compile(r"(?P<begin><!-- figures: (?P<benchmarks>[\w ]+) -->\n).*?(?=<!-- end of figures -->)", re.DOTALL)
@@ -128,6 +130,11 @@ ROWS = {
     "large": Row("large", "1 MiB payloads", "raw pyzmq"),
     "call": Row("call", "One call at a time", "raw pyzmq"),
     "call_threads": Row("call_threads", "Calls from four threads"),
+    "unary_plain": Row("unary", "One call at a time to a `def` function"),
+    "unary_threaded": Row("unary", "The same with `concurrency=16`"),
+    "unary_async": Row("unary", "The same with `async def`, from `AsyncClient`"),
+    "unary_threaded_callers": Row("unary", "16 threads that call with `concurrency=16`"),
+    "unary_async_callers": Row("unary", "16 tasks that call `async def`"),
     "affinity": Row("affinity", "60 keys on three instances"),
     "affinity_misses": Row("affinity", "The same with a cache of 25 keys in each", "without affinity"),
     "affinity_slow_misses": Row("affinity", "The same with misses of 0.5 s and `cold_start`", "without affinity"),
@@ -145,7 +152,7 @@ ROWS = {
 HEADLINES = {
     "stream": "100-byte messages through one server",
     "call": "One call at a time",
-    "word_count_copies": "Word count of 20 standard libraries",
+    "word_count_copies": "Word count of 20 copies of Python's standard library",
     "everyday_ordinary": "A million CSV rows to Parquet",
     "everyday_rpc": "The same with `direct=True`",
     "table_wide": "A column added to three million rows, direct, `chunk=50_000`",
@@ -154,13 +161,17 @@ HEADLINES = {
 }
 """The README's figures, with descriptions that need no neighbouring row."""
 
+PEER_NAMES = {"tuned pool": "pyarrow in a process pool", "32 threads": "pyarrow in 32 threads"}
+"""The README's names for the peers that only docs/performance.md explains."""
+
 BENCHMARKS = tuple(dict.fromkeys(row.benchmark for row in ROWS.values()))
 
 
 def record(figure: dict[str, Any], root: Path = ROOT) -> None:
     """Save a figure and update the tables, unless the figure has no row."""
     if figure["bench"] in ROWS:
-        results = load(root) | {figure["bench"]: figure}
+        release = palm.__version__.partition(".dev")[0]
+        results = load(root) | {figure["bench"]: figure | {"release": release}}
         lines = [f"{json.dumps(name)}: {json.dumps(results[name])}" for name in ROWS if name in results]
         (root / RESULTS).write_text("{\n" + ",\n".join(lines) + "\n}\n")
         write(root)
@@ -189,32 +200,69 @@ def rendered(results: Results, root: Path = ROOT) -> dict[str, str]:
 
 def table_of(benchmarks: Sequence[str], results: Results) -> str:
     """Return the figures of these benchmarks as a Markdown table."""
-    lines = [["Benchmark", "Workload", "PALM", "Others", "Rounds"]]
+    lines = [["Benchmark", "Workload", "PALM", "Others", "Rounds", "Release"]]
     for name, row in ROWS.items():
-        if row.benchmark in benchmarks:
-            lines.append([f"`{row.benchmark}`", row.workload, *_cells(name, results)])
+        if row.benchmark not in benchmarks:
+            continue
+        if name in results:
+            figure = results[name]
+            others = _listed(_peers(name, figure))
+            cells = [_palm_cell(figure), others, str(_rounds(figure)), figure.get("release", "")]
+        else:
+            cells = ["not measured", "", "0", ""]
+        lines.append([f"`{row.benchmark}`", row.workload, *cells])
     return _markdown(lines)
 
 
 def _headline_table(results: Results) -> str:
-    lines = [["Workload", "PALM", "Others"]]
+    lines = [["Workload", "PALM", "Compared with the best peer"]]
     for name, workload in HEADLINES.items():
-        palm, others, rounds = _cells(name, results)
-        lines.append([workload + (" (one round)" if rounds == "1" else ""), palm, others])
+        if name not in results:
+            lines.append([workload, "not measured", ""])
+            continue
+        figure = results[name]
+        if _rounds(figure) == 1:
+            workload += " (one round)"
+        lines.append([workload, _palm_cell(figure), _comparison(name, figure)])
     return _markdown(lines)
 
 
-def _cells(name: str, results: Results) -> tuple[str, str, str]:
-    """Return PALM's figure, those of the other systems, and the number of rounds."""
-    figure = results.get(name)
-    if figure is None:
-        return "not measured", "", "0"
-    (_, palm), *peers = figure.get("systems", {"PALM": figure["palm"]}).items()
-    others = {system: value for system, value in peers if system != RELEASE}
+def _comparison(name: str, figure: dict[str, Any]) -> str:
+    """Say how many times as fast or slow PALM is as the best peer. The figure is a rate or a time."""
+    peers = _peers(name, figure)
+    if not peers:
+        return ""
+    if figure["unit"].endswith("/s"):
+        best = max(peers, key=peers.__getitem__)
+        speed = figure["palm"] / peers[best]
+    else:
+        best = min(peers, key=peers.__getitem__)
+        speed = peers[best] / figure["palm"]
+    peer = PEER_NAMES.get(best, best)
+    times = f"{max(speed, 1 / speed):.1f}"
+    if times == "1.0":
+        return f"as fast as {peer}"
+    if speed > 1:
+        return f"{times} times as fast as {peer}"
+    return f"{times} times as slow as {peer}"
+
+
+def _palm_cell(figure: dict[str, Any]) -> str:
+    value, *_ = figure.get("systems", {"PALM": figure["palm"]}).values()
+    return f"{_number(value)} {figure['unit']}"
+
+
+def _peers(name: str, figure: dict[str, Any]) -> dict[str, float]:
+    """Return the figures of the other systems, without the previous release."""
+    systems = list(figure.get("systems", {}).items())
+    peers = {system: value for system, value in systems[1:] if system != RELEASE}
     if baseline := ROWS[name].baseline:
-        others[baseline] = figure["raw"]
-    rounds = len(figure["palm_rounds"]) or 1
-    return f"{_number(palm)} {figure['unit']}", _listed(others), str(rounds)
+        peers[baseline] = figure["raw"]
+    return peers
+
+
+def _rounds(figure: dict[str, Any]) -> int:
+    return len(figure["palm_rounds"]) or 1
 
 
 def _listed(systems: dict[str, float]) -> str:

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+import palm
 from bench import table
 from bench.figures import among, compared
 
@@ -34,10 +35,26 @@ def test_recording_a_figure_keeps_the_others(root) -> None:
         among("everyday_rpc", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
     )
     table.record(compared("stream", "messages/s", [512_345], [300_000], "", lambda *_: True).as_json(), root)
-    for page in (table.PAGE, table.README):
-        text = (root / page).read_text(encoding="utf-8")
-        assert "| 0.4 s | Spark 0.5 |" in text
-        assert "| 512,000 messages/s | raw pyzmq 300,000 |" in text
+    text = (root / table.PAGE).read_text(encoding="utf-8")
+    release = palm.__version__.partition(".dev")[0]
+    assert f"| 0.4 s | Spark 0.5 | 3 | {release} |" in text
+    assert f"| 512,000 messages/s | raw pyzmq 300,000 | 1 | {release} |" in text
+
+
+@pytest.mark.parametrize(
+    ("unit", "of_palm", "expected"),
+    [
+        ("s", 1.0, "2.0 times as fast as Daft"),
+        ("s", 2.02, "as fast as Daft"),
+        ("s", 3.0, "1.5 times as slow as Daft"),
+        ("rows/s", 6.0, "1.5 times as fast as Spark"),
+        ("rows/s", 1.0, "4.0 times as slow as Spark"),
+    ],
+)
+def test_readme_compares_palm_with_the_best_peer(root, unit, of_palm, expected) -> None:
+    rounds = {"PALM": [of_palm], "Spark": [4.0], "Daft": [2.0]}
+    table.record(among("everyday_rpc", unit, rounds, "Spark", "at most").as_json(), root)
+    assert f"| {of_palm:g} {unit} | {expected} |" in (root / table.README).read_text(encoding="utf-8")
 
 
 def test_previous_release_is_not_shown(root) -> None:
