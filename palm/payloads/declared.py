@@ -39,6 +39,9 @@ class DeclaredTypes(NamedTuple):
     array. Instances of releases up to 0.7.0 accept and return those too, but do not say so.
 
     `returns_json` is true if the result is JSON. Instances of releases up to 0.10.0 say so only through `has_marks`.
+
+    `is_unary` is true for a Python function that is neither a generator nor hinted to return an iterator. Instances of
+    releases up to 0.10.0 do not say so.
     """
 
     argument: StringForm = StringForm.OTHER
@@ -49,12 +52,13 @@ class DeclaredTypes(NamedTuple):
     takes_table: str = ""
     returns_table: bool = False
     returns_json: bool = False
+    is_unary: bool = False
 
     def __str__(self) -> str:
         flags = f"{'?' * self.is_optional}{'!' * self.is_none}{'*' * self.has_marks}"
         tables = f"{_TABLE_LETTERS.get(self.takes_table, '')}{'R' * self.returns_table}"
         json = "J" if self.returns_json and not self.has_marks else ""
-        return f"{self.argument}{self.result}{flags}{tables}{json}"
+        return f"{self.argument}{self.result}{flags}{tables}{json}{'U' * self.is_unary}"
 
 
 UNDECLARED = DeclaredTypes()
@@ -75,6 +79,7 @@ def parse_declared(text: str) -> DeclaredTypes:
             takes_table=next((library for library, letter in _TABLE_LETTERS.items() if letter in text), ""),
             returns_table="R" in text,
             returns_json="J" in text or "*" in text,
+            is_unary="U" in text,
         )
     except ValueError:
         return UNDECLARED

@@ -46,6 +46,7 @@ def _function(declared: FunctionDescription, *, reduces: bool) -> Any:
     stub.__name__, stub.__module__ = declared.name, "__main__"
     # Declare no parameter types, so that payloads reach the other program without being decoded.
     stub.__annotations__ = {"return": bytes | None} if declared.optional_result else {}
+    stub.may_stream = True  # the program does not say which of its functions have several results
     options: dict[str, Any] = {
         "retries": declared.retries,
         "backoff": declared.backoff_s,

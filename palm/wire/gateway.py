@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from typing import NamedTuple, Sequence
 from urllib.parse import quote
 
@@ -25,6 +26,9 @@ hold both the base64-encoded error and the percent-encoded status text.
 
 _TRAILER_DETAILS_BYTES = 3 * 1024
 """The part of that limit that details may take. Larger ones are omitted, because shortened JSON is unreadable."""
+
+_FIXED_HEADERS_BYTES = 256
+"""An upper bound for the names of a failed call's headers, their short values, and the frames before them."""
 
 _UNESCAPED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
@@ -184,6 +188,11 @@ def encode_trailers(error: PalmError) -> tuple[str, bytes]:
                 setattr(encoded.handler, field.name, shorten(value, limit))
         limit = limit * 7 // 8
     return text, encoded.SerializeToString()
+
+
+def headers_size(text: str, encoded_error: bytes) -> int:
+    """Return the most bytes that a response's headers take, if they include the results of `encode_trailers`."""
+    return _FIXED_HEADERS_BYTES + len(quote(text, safe=_UNESCAPED)) + len(b64encode(encoded_error))
 
 
 def encode_error(error: PalmError) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Iterable
 
@@ -82,6 +82,10 @@ class Directory:
     def declared(self, stage: Stage) -> DeclaredTypes:
         """Return a function's payload and result types, as declared by the most recently registered instance."""
         return self._declared.get(stage.server, {}).get(stage.function, UNDECLARED)
+
+    def instances_of(self, server: str) -> Collection[Instance]:
+        """Return the live instances of a server, or none if it is not being watched."""
+        return self._instances.get(server, {}).values()
 
     def is_at_most_once(self, stage: Stage) -> bool:
         """Whether a function is `at_most_once`. The answer outlasts the last instance of its server."""

@@ -48,6 +48,8 @@ public final class Json {
     private static final int MAX_NUMBER_CHARS = 4300;
 
     private static volatile ObjectMapper mapper = newMapper();
+    /** Answers {@link #isCustomized} for the mapper that the program has supplied. Null if it has supplied none. */
+    private static volatile ClassValue<Boolean> customized;
 
     private Json() {}
 
@@ -76,10 +78,35 @@ public final class Json {
         // The application may share its mapper, so only a copy gets the modules. copy() fails for a subclass that does not override it.
         ObjectMapper copy = new ObjectMapper(Objects.requireNonNull(replacement, "mapper")) {};
         mapper = copy.registerModules(TypeIdSerializer.newModule(), Jackson3.newModule());
+        customized = new ClassValue<>() {
+            @Override
+            protected Boolean computeValue(Class<?> type) {
+                return hasOwnForm(copy, type);
+            }
+        };
     }
 
     static ObjectMapper mapper() {
         return mapper;
+    }
+
+    /** Returns whether the program's own mapper has been given a JSON form for a class. */
+    static boolean isCustomized(Class<?> type) {
+        return customized != null && customized.get(type);
+    }
+
+    private static boolean hasOwnForm(ObjectMapper own, Class<?> type) {
+        boolean hasMixIn = own.findMixInClassFor(type) != null;
+        if (hasMixIn || own.getDeserializationContext().getFactory().hasExplicitDeserializerFor(own.getDeserializationConfig(), type)) {
+            return true;
+        }
+        try {
+            JsonSerializer<?> serializer = own.getSerializerProviderInstance().findValueSerializer(type);
+            return !(serializer instanceof BeanSerializerBase || serializer instanceof UnknownSerializer);
+        } catch (JsonMappingException | IllegalArgumentException withoutForm) {
+            forgetSerializers(own);
+            return false;
+        }
     }
 
     /** Writes a value according to its class. Throws IllegalArgumentException if it has no JSON form. */

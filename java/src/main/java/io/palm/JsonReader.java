@@ -96,6 +96,10 @@ final class JsonReader {
 
     /** Translates an error of Jackson, as in {@code expected a string, got null at $.items[2].name}. */
     static IllegalArgumentException explain(Exception error) {
+        if (error instanceof JsonMappingException mapping && mapping.getPath().stream().anyMatch(JsonReader::isInProtobuf)) {
+            return new IllegalArgumentException(
+                "a protobuf message cannot be a part of JSON: send it alone, in another message, or as one of a Stream", error);
+        }
         String problem = error instanceof JsonProcessingException known ? known.getOriginalMessage() : error.getMessage();
         if (error instanceof ValueInstantiationException rejected && rejected.getCause() != null) {
             problem = rejected.getType().getRawClass().getSimpleName() + " rejected the value (" + rejected.getCause() + ")";
@@ -108,5 +112,9 @@ final class JsonReader {
             mapping.getPath().forEach(step -> text.append(step.getFieldName() == null ? "[" + step.getIndex() + "]" : "." + step.getFieldName()));
         }
         return new IllegalArgumentException(text.toString(), error.getCause());
+    }
+
+    private static boolean isInProtobuf(JsonMappingException.Reference step) {
+        return step.getFrom() != null && Protobuf.encodes(step.getFrom().getClass());
     }
 }

@@ -10,7 +10,7 @@ import java.util.Optional;
 
 /**
  * The type of a payload or result, which determines its encoding. A {@code byte[]} travels unchanged, a {@code String}
- * as UTF-8, and everything else as JSON, through the mapper of {@link Json}.
+ * as UTF-8, a protobuf message in its wire format, and everything else as JSON, through the mapper of {@link Json}.
  *
  * <p>Create one for a generic type with {@code new PayloadType<List<Order>>() {}}, and keep it in a constant.
  *
@@ -25,7 +25,9 @@ public class PayloadType<T> {
     };
 
     private final Type type;
-    /** Null if the payload is bytes or text. */
+    /** Null unless the payload is a protobuf message. */
+    private final Protobuf protobuf;
+    /** Null unless the payload is JSON. */
     private final JsonReader json;
 
     /** Captures the type argument of an anonymous subclass. Throws IllegalArgumentException if it has no encoding. */
@@ -34,12 +36,14 @@ public class PayloadType<T> {
             throw new IllegalArgumentException("a PayloadType needs a type argument, as in new PayloadType<List<String>>() {}");
         }
         type = generic.getActualTypeArguments()[0];
-        json = jsonReader(type);
+        protobuf = protobufReader(type);
+        json = protobuf == null ? jsonReader(type) : null;
     }
 
     PayloadType(Type type) {
         this.type = type;
-        json = jsonReader(type);
+        protobuf = protobufReader(type);
+        json = protobuf == null ? jsonReader(type) : null;
     }
 
     /** Returns the payload type for a class. Throws IllegalArgumentException if it has no encoding. */
@@ -54,6 +58,8 @@ public class PayloadType<T> {
             return bytes;
         } else if (value instanceof Optional<?> optional && optional.isPresent()) {
             return encode(optional.get());
+        } else if (value != null && Protobuf.encodes(value.getClass())) {
+            return Protobuf.write(value);
         }
         String text = value instanceof String plain ? plain : Json.write(value);
         try {
@@ -72,7 +78,12 @@ public class PayloadType<T> {
         if (json != null) {
             return (T) json.read(text(payload));
         }
-        Object value = unwrapped(type) == String.class ? text(payload) : payload;
+        Object value = payload;
+        if (protobuf != null) {
+            value = protobuf.read(payload);
+        } else if (unwrapped(type) == String.class) {
+            value = text(payload);
+        }
         return (T) (Types.raw(type) == Optional.class ? Optional.of(value) : value);
     }
 
@@ -110,6 +121,11 @@ public class PayloadType<T> {
     /** {@code Optional<String>} is plain text, like Python's {@code str | None}. */
     private static Class<?> unwrapped(Type type) {
         return Types.raw(Types.raw(type) == Optional.class ? Types.argument(type, 0) : type);
+    }
+
+    private static Protobuf protobufReader(Type type) {
+        Class<?> raw = unwrapped(type);
+        return Protobuf.encodes(raw) ? new Protobuf(raw) : null;
     }
 
     private static JsonReader jsonReader(Type type) {

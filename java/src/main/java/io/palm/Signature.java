@@ -78,7 +78,8 @@ final class Signature {
         Type encoded = hasItems ? Types.argument(result, 0) : result;
         returnsOneValue = !hasItems && !isUntyped(result) || folds && Types.raw(types.resolve(method.getGenericReturnType())) == Types.raw(payload);
 
-        String unwritable = isUntyped(encoded) || encoded == String.class ? null : Json.checkWritable(encoded);
+        boolean isJson = !isUntyped(encoded) && encoded != String.class && !Protobuf.encodes(Types.raw(encoded));
+        String unwritable = isJson ? Json.checkWritable(encoded) : null;
         String unreadable = named == null ? payloadType.refusal() : named.refusal();
         refusal = unreadable == null ? unwritable : unreadable;
         if (refusal != null) {

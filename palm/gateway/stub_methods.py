@@ -1,0 +1,105 @@
+"""Runs the methods of users' own gRPC services, such as `/shop.v1.AdService/GetAds`, as functions of PALM servers.
+
+The gateway has no schema. Requests and results pass through as bytes, and the names follow from the method's path.
+`palm.gateway.rpc` handles the connection.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Any, NamedTuple
+
+from palm.core.route import Stage
+from palm.core.text.names import is_name
+from palm.errors import PalmError
+from palm.gateway.remote import RemoteClient
+from palm.runtime.user_code.declarations.signatures import default_name
+from palm.wire.gateway import SERVICE
+
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+"""Matches the positions between the words of a name such as `GetHTTPStatus`."""
+
+_MIN_TIMEOUT_S = 0.001
+_MAX_TIMEOUT_S = 1e8
+"""A client accepts only limits above 0 and below 1e9 s. A gRPC deadline may have passed, or be centuries away."""
+
+_BYTES_OR_NONE: Any = bytes | None
+
+
+class StubMethod(NamedTuple):
+    """The server of a gRPC service, and the names that a method's function may have, in order of preference."""
+
+    server: str
+    function_names: tuple[str, ...]
+
+
+def parse_method(path: str) -> StubMethod | None:
+    """Return the target of a gRPC method's path, or None if no function may serve it."""
+    service, _, name = path.removeprefix("/").partition("/")
+    # Clients probe for gRPC's own services, such as health checks and reflection, and need their answer at once.
+    if service == SERVICE or service.startswith("grpc."):
+        return None
+    server = default_name(service.rpartition(".")[2])
+    if not is_name(server) or not is_name(name) or name.startswith("_"):  # those are PALM's built-in functions
+        return None
+    return StubMethod(server, (name, _snake_case(name), _camel_case(name)))
+
+
+async def run_method(
+    client: RemoteClient,
+    method: StubMethod,
+    payload: bytes,
+    time_left_s: Callable[[], float | None],
+    headers: dict[str, str] | None,
+    affinity: str | None,
+) -> AsyncGenerator[bytes]:
+    """Call the method's function, and yield the messages of its response.
+
+    `time_left_s` returns the time until the call's gRPC deadline, if any.
+    """
+    if not client.known_instances(method.server):
+        # The names and types of the functions are known only once the server has been found.
+        await client.call(f"{method.server}._ping", b"", timeout=_as_limit(time_left_s()))
+    stage = _choose_function(client, method)
+    declared, limit_s = client.declared_types(stage), _as_limit(time_left_s())
+    options: dict[str, Any] = {"timeout": limit_s, "deadline": limit_s, "headers": headers, "affinity": affinity}
+    try:
+        if declared.is_unary:
+            yield await client.call(str(stage), payload, returns=_BYTES_OR_NONE, **options) or b""
+            return
+        has_results = False
+        async with aclosing(client.stream(str(stage), payload, **options)) as results:
+            async for result in results:
+                has_results = True
+                yield result
+        if declared.is_optional and not has_results:  # such as a `void` method in Java
+            yield b""
+    except PalmError as error:
+        client.forbid_retry(error, str(stage))
+        raise
+
+
+def _choose_function(client: RemoteClient, method: StubMethod) -> Stage:
+    instances = client.known_instances(method.server)
+    for name in method.function_names:
+        if any(name in instance.functions for instance in instances):
+            return Stage(method.server, name)
+    return Stage(method.server, method.function_names[0])  # its call fails with a list of the server's functions
+
+
+def _as_limit(time_left_s: float | None) -> float | None:
+    if time_left_s is None:
+        return None
+    return min(max(time_left_s, _MIN_TIMEOUT_S), _MAX_TIMEOUT_S)
+
+
+def _snake_case(name: str) -> str:
+    return _WORD_BOUNDARY.sub("_", name).lower()
+
+
+def _camel_case(name: str) -> str:
+    """Return the name that gRPC for Java gives to a method."""
+    first, *others = name.split("_")
+    return first[:1].lower() + first[1:] + "".join(word[:1].upper() + word[1:] for word in others)
