@@ -38,14 +38,18 @@ def test_guide_quotes_the_example():
 
 
 def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
+    """The gateway has a token of its own, as it must beyond loopback."""
     require("curl")
     (tmp_path / ".env").write_text(f"DATABASE_URL={postgres_url}\n")
     subprocess.run([sys.executable, "-m", *command_with("alembic").split()], check=True)
     running.start(*command_with("palm run").split()[1:]).wait_for("serves at")
-    url = running.start(*command_with("palm gateway").split()[1:], "--port", "0").wait_for("serves at").split()[-1]
+    (tmp_path / "token").write_text("secret")
+    gateway = running.start(*command_with("palm gateway").split()[1:], "--port", "0", "--call-token-file", "token")
+    url = gateway.wait_for("serves at").split()[-1]
 
     def curl(function, token="", item="rope"):
         command = command_with(function).replace("rope", item).replace("$TOKEN", token)
+        command += " -H 'Authorization: Bearer secret'"
         return json.loads(subprocess.check_output(command.replace("http://127.0.0.1:8080/", url), shell=True))
 
     token = curl("inventory.sign_up")["token"]

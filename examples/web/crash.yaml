@@ -14,7 +14,7 @@ load:
   - id: main
     client: edge
     route: [inventory.order]
-    headers: {authorization: "Bearer ann-token"}
+    headers: {x-user-token: ann-token}
     messages: {count: 40, payload: "inventory.testing:rope_orders"}
     rate: 20/s
 script:

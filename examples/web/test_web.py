@@ -32,7 +32,7 @@ def client():
 
 def test_only_the_buyer_can_cancel_an_order(client):
     login = client.remote(Inventory.sign_up)("bob", "secret")
-    bob = {"authorization": f"Bearer {login.token}"}
+    bob = {"x-user-token": login.token}
     receipt = client.remote(Inventory.order, headers=bob)("tar", 2)
     with pytest.raises(NotFound):
         client.remote(Inventory.cancel, headers=ANN)(receipt.id)

@@ -63,7 +63,7 @@ class Guard:
         if granted is not Scope.ALL:
             if not granted and request.path not in PUBLIC_PATHS:
                 detail = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
-                return error_response(401, detail, {"WWW-Authenticate": "Bearer"})
+                return error_response(401, detail)
             require_scope(granted, required, f"{request.method} {request.path:.200}")
         return None
 

@@ -35,6 +35,9 @@ class ForwardedHeaders:
         self._spelling = self._configured | {name: name for name in TRACE_HEADERS}
         self._names = tuple(map(istr, self._spelling))
 
+    def __contains__(self, name: str) -> bool:
+        return name.lower() in self._configured
+
     def select(self, received: HeaderItems) -> dict[str, str] | None:
         """Select the request headers to forward with the request's messages. The values of a repeated header are joined
         by commas.

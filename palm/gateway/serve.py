@@ -94,6 +94,11 @@ async def serve(
         OSError: The HTTP address cannot be used.
     """
     tokens = Tokens(settings.token_files)
+    if tokens.are_required and "authorization" in client.forwarded:
+        log.warning(
+            "--forward-header authorization passes the gateway's own token to every function, and requests with a "
+            "user's token get status 401: forward another header, such as X-User-Token"
+        )
     tls = Certificate(settings.tls_cert, settings.tls_key) if settings.tls_cert else None
     hide_request_text()
     gateway = Gateway(client, namespace, tokens, memory, settings.public_urls, call_settings)

@@ -24,3 +24,7 @@ class Blog(palm.RegisteredServer):
 class Front(palm.RegisteredServer):
     def relay(self, payload: bytes) -> bytes:
         return self.call("blog.get", payload)
+
+    @palm.rpc
+    def headers(self) -> dict[str, str]:
+        return dict(self.message.headers)

@@ -82,7 +82,8 @@ def test_all_protocols_carry_the_same_answer(http: httpx.Client, rpc: Stub, stat
     ):
         assert (response.status_code, response.json()) == (status, problem)
         assert response.headers["Content-Type"] == "application/problem+json"
-        assert "Retry-After" not in response.headers and "WWW-Authenticate" not in response.headers
+        assert "Retry-After" not in response.headers
+        assert response.headers.get("WWW-Authenticate") == ("Bearer" if status == 401 else None)
     stored = http.get(task).json()
     assert (stored["state"], stored["error"]) == ("failed", problem)
     assert "blog.py" not in json.dumps(stored)
@@ -144,6 +145,21 @@ def test_answer_breaks_off_plain_text_without_a_warning(http: httpx.Client, serv
     with pytest.raises(httpx.RemoteProtocolError):
         http.post("/stream/blog.pages", json={"status": 404, "details": None}, headers={"Accept": "text/plain"})
     assert "no such article" not in served.gateway.output
+
+
+@pytest.mark.parametrize(
+    ("header", "has_token", "warns"),
+    [("Authorization", True, True), ("Authorization", False, False), ("X-User", True, False)],
+)
+def test_gateway_warns_if_it_forwards_its_own_token(
+    served: Served, tmp_path: Path, header: str, has_token: bool, warns: bool
+) -> None:
+    (tmp_path / "token").write_text("call")
+    options = [f"--call-token-file={tmp_path / 'token'}"] if has_token else []
+    started = gateway(served.cluster, "--forward-header", header, *options)
+    response = httpx.post(f"{started.url}/call/front.headers", headers=[*TOKEN, ("x-user", "ann")], trust_env=False)
+    assert list(response.json()) == [header]
+    assert ("--forward-header authorization" in started.gateway.output) == warns
 
 
 def test_openapi_describes_the_problem(http: httpx.Client) -> None:

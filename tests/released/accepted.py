@@ -151,6 +151,11 @@ LIBRARY_WRITE_IS_A_NOTE = Difference(
     "0.6.0 left correct servers unchecked because they did not use a library's optional features.",
     ("tests/check/test_properties.py::test_race_that_no_call_reaches_passes_at_no_budget",),
 )
+UNAUTHORIZED_HAS_A_CHALLENGE = Difference(
+    "a function's 401 has the header WWW-Authenticate",
+    "0.10.0 omitted the header that RFC 9110 requires, so Jetty's client threw instead of returning the response.",
+    ("tests/gateway/test_application_errors.py::test_all_protocols_carry_the_same_answer",),
+)
 FAILED_TIMER_HOLDS_EVENTS = Difference(
     "a failed timer holds back the later events of its key",
     "0.7.0 applied them to the state that the timer had yet to report, so two visits became one, and a retry cleared "
@@ -255,4 +260,5 @@ ACCEPTED = (
     PACKAGED_ETCD_IS_USED,
     LIBRARY_WRITE_IS_A_NOTE,
     ERRORS_APPEAR_AT_ONCE,
+    UNAUTHORIZED_HAS_A_CHALLENGE,
 )

@@ -47,7 +47,7 @@ class Inventory(palm.RegisteredServer):
     async def authenticate(self, call: palm.ServerCall) -> None:
         if call.function in PUBLIC_FUNCTIONS:
             return
-        token = call.headers.get("authorization", "").removeprefix("Bearer ")
+        token = call.headers.get("x-user-token", "")
         async with self.autocommit() as session:
             name = await session.scalar(select(User.name).where(User.token == token))
         if name is None:

@@ -12,7 +12,7 @@ from alembic.config import Config
 from palm.testing import Simulation
 
 PROJECT = Path(__file__).parents[2]
-ANN = {"authorization": "Bearer ann-token"}
+ANN = {"x-user-token": "ann-token"}
 
 
 def migrate(url: str) -> None:
