@@ -168,6 +168,12 @@ class JobTypes:
         """Return the fields of the last function's return hint."""
         return self._declared if isinstance(self._declared, dict) else {}
 
+    def hinted_columns(self) -> list[str]:
+        """Return the columns of the last function's return hint. A result that is not an object is in `value`."""
+        if isinstance(self._declared, dict):
+            return list(self._declared)
+        return [] if _is_untyped({"value": self._declared}) else ["value"]
+
     def without_declared(self, columns: Sequence[str]) -> JobTypes:
         """Return a copy whose return hint lacks a sink's partition columns, which its schema would otherwise get."""
         types = JobTypes()

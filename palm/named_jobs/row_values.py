@@ -17,6 +17,7 @@ import msgspec
 from palm.payloads import marks
 from palm.payloads.column_types import ColumnType, kind_of, map_members
 from palm.payloads.declared import StringForm
+from palm.payloads.values import exact_time
 
 NANOSECONDS = re.compile(r"(?<=:\d\d[.,]\d{6})0*[1-9]|(?<=\.\d{6})0*[1-9]\d*S$")
 """Matches the digits of a time or duration that neither Python nor PostgreSQL can hold."""
@@ -27,6 +28,8 @@ TRAILING_ZERO = re.compile(rb"\.\d+0[,}\]E]")
 """Matches in JSON that has a number such as 1.50, whose scale a float does not keep."""
 
 _CLOCK_DURATION = re.compile(r"(?:([-+]?\d+) days?,? ?)?(?:([-+]?)(\d+):(\d\d)(?::(\d\d(?:\.\d{1,6})?))?)?")
+_PANDAS_NEGATIVE_DURATION = re.compile(r"P(-\d+)D(T.+)")
+"""pandas negates only the days. Its class holds the durations of a Parquet column in nanoseconds."""
 _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.", b"0" * 10)
 _ONLY_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
 _BULK_CLASSES: dict[str, type] = {"decimal": Decimal, "date32": date, "timestamp": datetime}
@@ -214,6 +217,8 @@ def json_value(value: Any, target: ColumnType) -> Any:
         return msgspec.Raw(str(value))  # a JSON number
     if isinstance(value, str) and kind_of(target) in TIME_KINDS and NANOSECONDS.search(value):
         raise AdviceError("has nanoseconds, which Python would drop: declare the field as str")
+    if isinstance(value, datetime):  # msgspec would round an offset with seconds
+        return exact_time(value) or value
     if target == "bool":  # SQLite stores booleans as 0 and 1
         return typed_value(value, "bool[int]")
     return value
@@ -348,6 +353,9 @@ def _parse_duration(text: str) -> timedelta | str:
         return timedelta(int(days)) + clock
     if NANOSECONDS.search(text):
         return text
+    if match := _PANDAS_NEGATIVE_DURATION.fullmatch(text):
+        days, clock_text = match.groups()
+        return timedelta(int(days)) + msgspec.convert(f"P{clock_text}", timedelta)
     return msgspec.convert(text, timedelta)
 
 

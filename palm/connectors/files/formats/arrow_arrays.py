@@ -1,7 +1,7 @@
 """Converts JSON values to an Arrow array without changing any.
 
-By itself, pyarrow would truncate numbers, drop time zones and ignore unknown keys. Import this module only after
-`import_pyarrow` has succeeded.
+By itself, pyarrow would truncate numbers, wrap long decimals, drop time zones and ignore unknown keys. Import this
+module only after `import_pyarrow` has succeeded.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 import re
 from binascii import unhexlify
 from datetime import UTC, date, datetime, time, timedelta
-from decimal import Decimal
+from decimal import Context, Decimal, Inexact, InvalidOperation, Rounded, localcontext
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -33,6 +33,12 @@ _NATIVE_CLASSES = {
 }  # fmt: skip
 _UUID_CHARS = 36
 _NANOSECOND_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d{6}(?P<nanoseconds>\d{1,3})(?!\d)")
+_EXACT_SUMS = Context(prec=100, traps=[Rounded])
+"""Has room for the sum of any decimals that fit one Parquet column."""
+
+
+class TooManyPlaces(ValueError):
+    """A number has more decimal places than its column."""
 
 
 def to_array(values: list[Any], column_type: ColumnType, field: ArrowField, *, is_widened: bool = False) -> Any:
@@ -66,6 +72,21 @@ def uuid_array(texts: Any, arrow_type: ArrowType) -> Any:
     buffers = [texts.is_valid().buffers()[1], pyarrow.py_buffer(unhexlify(digits))]
     assert texts.offset == 0, "the buffers of a slice would begin too early"
     return arrow_type.wrap_array(pyarrow.Array.from_buffers(pyarrow.binary(16), len(texts), buffers))
+
+
+def are_within_scale(numbers: Iterable[Decimal | None], scale: int) -> bool:
+    """Whether all numbers certainly have at most `scale` decimal places, including trailing zeros.
+
+    pyarrow cannot be trusted with any others. It reads the digits modulo 2**128 before it checks whether dropping the
+    extra places would round the number.
+    """
+    # An exact sum has as many places as the longest of its terms, and is the fastest way to find that number.
+    try:
+        with localcontext(_EXACT_SUMS):
+            total = sum(filter(None, numbers), Decimal())
+    except Rounded:
+        return False
+    return total.is_finite() and _places_of(total) <= scale
 
 
 def zone_flags(moments: Iterable[datetime]) -> set[bool]:
@@ -107,7 +128,7 @@ def _needs_no_check(values: list[Any], arrow_type: ArrowType) -> bool:
         is_exact = arrow_type.unit == "us" and classes == {datetime}
         return is_exact and zone_flags(filter(None, values)) == {bool(arrow_type.tz)}
     if pyarrow.types.is_decimal(arrow_type):
-        return classes <= {Decimal}
+        return classes <= {Decimal} and are_within_scale(values, arrow_type.scale)
     return classes <= {_NATIVE_CLASSES.get(arrow_type)}
 
 
@@ -135,7 +156,7 @@ def _scalar_converter(arrow_type: ArrowType, as_float: Converter) -> Converter:
     if pyarrow.types.is_float64(arrow_type):
         return as_float
     if pyarrow.types.is_decimal(arrow_type):
-        return _as_decimal
+        return partial(_as_decimal, arrow_type)
     if pyarrow.types.is_timestamp(arrow_type):
         return partial(_as_timestamp, arrow_type)
     if pyarrow.types.is_time(arrow_type):
@@ -174,9 +195,21 @@ def _as_widened_float(value: Any) -> float:
     return converted
 
 
-def _as_decimal(value: Any) -> Decimal:
-    """The digits need no check, because pyarrow refuses to round a Decimal."""
-    return Decimal(str(_checked(value, int, float, Decimal)))
+def _as_decimal(arrow_type: ArrowType, value: Any) -> Decimal:
+    number = Decimal(str(_checked(value, int, float, Decimal)))
+    if not number.is_finite() or _places_of(number) <= arrow_type.scale:
+        return number  # pyarrow refuses it if it is too large
+    exact = Context(prec=arrow_type.precision, traps=[Inexact, InvalidOperation])
+    try:
+        return exact.quantize(number, Decimal(f"1E{-arrow_type.scale}"))
+    except Inexact:
+        raise TooManyPlaces(f"{number!s:.100} has more than {arrow_type.scale} decimal places") from None
+    except InvalidOperation:
+        raise ValueError(f"{number!s:.100} has too many digits") from None
+
+
+def _places_of(number: Decimal) -> int:
+    return -int(number.as_tuple().exponent)
 
 
 def _as_timestamp(arrow_type: ArrowType, value: Any) -> Any:

@@ -18,6 +18,7 @@ import msgspec
 
 from palm.named_jobs.row_values import TIME_KINDS, AdviceError, json_value, typed_value
 from palm.payloads.column_types import Field, kind_of
+from palm.payloads.values import exact_time
 
 OMITTED: Any = msgspec.UNSET
 """The value of an empty cell whose field has a default."""
@@ -210,7 +211,9 @@ class CellParser:
         moment = moment or self._parse_moment(text)
         if self._kind == "date32" and moment.time() != time():
             raise AdviceError("has a time of day, which a date would lose: declare the column as datetime")
-        return moment.date() if self._kind == "date32" else moment
+        if self._kind == "date32":
+            return moment.date()
+        return exact_time(moment) or moment
 
     def _parse_moment(self, text: str) -> datetime:
         if unix_time := _UNIX_TIME.fullmatch(text):

@@ -157,10 +157,12 @@ class ParquetRows:
             return []
 
     def _encode_each(self, batch: Any, columns: dict[str, list[Any]]) -> Iterator[bytes | Unreadable]:
+        from palm.connectors.files.formats.parquet_cells import exact_rows  # imports pyarrow
+
         rows = (dict(zip(columns, cells, strict=True)) for cells in zip(*columns.values(), strict=True))
         for index in range(len(batch)):
             try:
-                record = self._encode(next(rows) if columns else batch.slice(index, 1).to_pylist()[0])
+                record = self._encode(next(rows) if columns else exact_rows(batch.slice(index, 1))[0])
             except (*_CONVERSION_ERRORS, AttributeError):
                 record = Unreadable(_unconvertible_column(batch.slice(index, 1), self._encode))
             if isinstance(record, Unreadable) and self._chunk:
@@ -268,12 +270,14 @@ def _unconvertible_column(row: Any, encode: Callable[[dict[str, Any]], object]) 
 
 def json_rows(batch: Any, *, spell_out_floats: bool) -> Rows:
     """Convert an Arrow batch to rows for a JSON encoder. Raises ValueError if a value has no such form."""
+    from palm.connectors.files.formats.parquet_cells import exact_rows  # imports pyarrow
+
     for index, field in enumerate(batch.schema):
         if str(field.type) == "time64[ns]":  # Python would drop the nanoseconds
             batch = batch.set_column(index, field.name, batch.column(index).cast("string"))
         elif "time64[ns]" in str(field.type):
             raise ValueError(f"the times in the column {field.name!r} would lose their nanoseconds")
-    rows: Rows = list(map(_Columns(batch.schema, dict).with_objects, batch.to_pylist()))
+    rows: Rows = list(map(_Columns(batch.schema, dict).with_objects, exact_rows(batch)))
     floats = [field.name for field in batch.schema if re.search("float|double", str(field.type))]
     for row in rows if spell_out_floats else ():
         for name in floats:

@@ -1,12 +1,13 @@
-"""Converts Arrow columns to values that have the same JSON as those of `to_pylist`, which is slow for many types.
+"""Converts Arrow columns to Python values whose JSON is exact.
 
-Import this module only after `import_pyarrow` has succeeded.
+`to_pylist` is slow for many types, and some of its times would change on their way to JSON. Import this module only
+after `import_pyarrow` has succeeded.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import islice
 from typing import Any
@@ -16,11 +17,16 @@ import msgspec
 import pyarrow.compute
 from pyarrow import types
 
+from palm.connectors.files.formats.arrow_values import simplified
+
 _DAY_US = 86_400 * 10**6
 _PYTHON_DAYS = range(-719_162, 2_932_897)
 """The years 1 to 9999, in days since 1970."""
 _PANDAS_ZONE_DAYS = range(1096, 24_472)
 """The years 1973 to 2036. For others, pandas may find or write a zone's offset differently from `datetime`."""
+_ROUND_OFFSETS_SINCE_S = 94_694_400
+"""The start of 1973. Until the year before, some zones had an offset from UTC with seconds."""
+_TICKS_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 
 
 def cells_of(column: Any) -> Any:
@@ -28,7 +34,71 @@ def cells_of(column: Any) -> Any:
     if column.null_count < len(column):
         with suppress(ValueError, OverflowError):
             return _convert(column)
+    return exact_cells(column)
+
+
+def exact_rows(batch: Any) -> list[dict[str, Any]]:
+    """Like the `to_pylist` of a record batch, with the values of `exact_cells`."""
+    rows: list[dict[str, Any]] = batch.to_pylist()
+    for name, column in zip(batch.schema.names, batch.columns, strict=True):
+        if has_inexact_times(column):
+            for row, cell in zip(rows, exact_cells(column), strict=True):
+                row[name] = cell
+    return rows
+
+
+def exact_cells(column: Any) -> Any:
+    """Like `to_pylist`, but a time that would lose its nanoseconds is text, and one whose offset JSON would round to
+    minutes is in UTC.
+    """
+    if has_inexact_times(column):
+        return list(map(_exact_cell, column))
     return column.to_pylist()
+
+
+def has_inexact_times(array: Any) -> bool:
+    """Whether `exact_cells` may differ from `to_pylist`."""
+    if "time" not in str(array.type):
+        return False
+    array = simplified(array)
+    if types.is_struct(array.type):
+        return any(map(has_inexact_times, array.flatten()))
+    if types.is_nested(array.type):
+        return has_inexact_times(array.flatten())
+    if array.null_count == len(array):
+        return False
+    if array.type == pyarrow.time64("ns"):
+        return bool(array.cast("time64[us]", safe=False).cast(array.type) != array)
+    if not types.is_timestamp(array.type) or array.type.tz in (None, "UTC"):
+        return False
+    earliest = pyarrow.compute.min(array.view("int64")).as_py()
+    return bool(earliest < _ROUND_OFFSETS_SINCE_S * _TICKS_PER_SECOND[array.type.unit])
+
+
+def _exact_cell(scalar: Any) -> Any:
+    arrow_type = scalar.type
+    if not scalar.is_valid:
+        return None
+    if types.is_dictionary(arrow_type):
+        return _exact_cell(scalar.value)
+    if types.is_struct(arrow_type):
+        return {name: _exact_cell(member) for name, member in scalar.items()}
+    if types.is_map(arrow_type):
+        return [(_exact_cell(entry[0]), _exact_cell(entry[1])) for entry in scalar.values]
+    if isinstance(scalar, pyarrow.ListScalar):
+        return list(map(_exact_cell, scalar.values))
+    if arrow_type == pyarrow.time64("ns") and scalar.value % 1000:
+        return scalar.cast("string").as_py()
+    if types.is_timestamp(arrow_type) and arrow_type.tz:
+        return _with_writable_offset(scalar.as_py())
+    return scalar.as_py()
+
+
+def _with_writable_offset(moment: Any) -> Any:
+    """msgspec rounds the offset of a `datetime`, and keeps its clock time. pandas' class writes its own text."""
+    if moment is not None and moment.utcoffset().seconds % 60 and not hasattr(moment, "nanosecond"):
+        return moment.astimezone(UTC)
+    return moment
 
 
 def _convert(column: Any) -> Any:
@@ -50,7 +120,7 @@ def _convert(column: Any) -> Any:
     if is_list and (types.is_temporal(arrow_type.value_type) or types.is_decimal(arrow_type.value_type)):
         items, lengths = iter(cells_of(column.flatten())), column.value_lengths().to_pylist()
         return [None if length is None else list(islice(items, length)) for length in lengths]
-    return column.to_pylist()
+    return exact_cells(column)
 
 
 def _timestamps(column: Any) -> Any:
@@ -68,7 +138,7 @@ def _timestamps(column: Any) -> Any:
         return [text and text + suffix for text in texts]
     moments = [text and datetime.fromisoformat(text + "Z").astimezone(sample.tzinfo) for text in texts]
     if not is_pandas:
-        return moments
+        return list(map(_with_writable_offset, moments)) if has_inexact_times(column) else moments
     _check_days(in_utc.view("int64"), _DAY_US, _PANDAS_ZONE_DAYS)
     return [moment and moment.isoformat() for moment in moments]
 

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
 import pyarrow.parquet
 
-from palm.connectors.files.formats.arrow_arrays import to_array
+from palm.connectors.files.formats.arrow_arrays import TooManyPlaces, to_array
 from palm.connectors.files.formats.arrow_columns import ZONE_UNKNOWN, completed, with_floats_of, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
 from palm.connectors.files.formats.column_survey import ColumnSurvey
@@ -249,7 +249,8 @@ def folder_tables(
         return schema, tables
     written = written_schema(schema)
     widened = {field.name for field in schema if field.type != integer_type_of(field)}
-    return schema, [table_of(written, *batch, widened) for batch in typed_batches(parts, types)]
+    hinted = hints.hinted_columns() if hints else ()
+    return schema, [table_of(written, *batch, widened, hinted) for batch in typed_batches(parts, types)]
 
 
 def _schema_of_first_vector(lines: bytes, types: ColumnType, hints: JobTypes | None) -> Schema | None:
@@ -310,19 +311,30 @@ def _has_gained_zone(before: Schema, after: Schema) -> bool:
     )
 
 
-def table_of(schema: Schema, rows: Rows, types: ColumnType, widened: Container[str] = ()) -> Any:
+def table_of(
+    schema: Schema, rows: Rows, types: ColumnType, widened: Container[str] = (), hinted: Container[str] = ()
+) -> Any:
+    """Raises ResultRejected if a value would change. `hinted` are the columns of the function's return hint."""
     arrays = []
     for field in schema:
         values = [row.get(field.name) for row in rows]
         try:
             arrays.append(to_array(values, _at(types, field.name), field, is_widened=field.name in widened))
         except ValueError as error:
+            remedy = _remedy_for(error, has_hint=field.name in hinted)
             raise ResultRejected(
                 f"the column {field.name!r} has the type {field.type} in the earlier files, which cannot hold the "
-                f"value unchanged ({error}): declare a type for all its values in the function's return hint. "
-                "To change the column's type, start a new job in a new folder"
+                f"value unchanged ({error}): {remedy}. To change the column's type, start a new job in a new folder"
             ) from error
     return pyarrow.Table.from_arrays(arrays, schema=schema)
+
+
+def _remedy_for(error: ValueError, *, has_hint: bool) -> str:
+    declare = "declare a type for all its values in the function's return hint"
+    if not isinstance(error, TooManyPlaces):
+        return declare
+    quantize = "round it in the function with Decimal.quantize()"
+    return quantize if has_hint else f"{quantize}, or {declare}"
 
 
 def _at(types: ColumnType, name: str) -> ColumnType:

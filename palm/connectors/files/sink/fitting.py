@@ -89,7 +89,7 @@ def _fit(
 ) -> Fitted | None:
     partitions: list[Any] = []
     if not has_tables(output.payloads):
-        lines = encode_lines(output, "parquet")
+        lines = encode_lines(output, "parquet", partitioner.columns if partitioner else ())
         if partitioner is not None:
             lines, names = partitioner.split_lines(lines, output.types)
             partitions = [encode_partitions(names)]

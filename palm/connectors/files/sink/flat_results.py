@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 import pyarrow
 
-from palm.connectors.files.formats.arrow_arrays import uuid_array, zone_flags
+from palm.connectors.files.formats.arrow_arrays import are_within_scale, uuid_array, zone_flags
 from palm.connectors.files.formats.arrow_columns import TYPE_OF_KIND, ZONE_UNKNOWN, ArrowType, written_type
 from palm.connectors.files.formats.table_schema import Schema
 from palm.connectors.files.sink.fitting import Fitted
@@ -59,7 +59,7 @@ def fit_flat_results(
         if partitioner is None:
             return Fitted(schema, [pyarrow.table(arrays)], [])
         table, partitions = split_table(partitioner, pyarrow.table(arrays))
-    except (ValueError, ArithmeticError, ResultRejected):  # for example, pyarrow refuses to round a decimal
+    except (ValueError, ArithmeticError, ResultRejected):  # for example, pyarrow refuses a decimal that is too large
         return None
     return Fitted(schema, [table], [partitions])
 
@@ -80,7 +80,7 @@ def _fits(values: Iterable[Any], column_type: ColumnType, arrow_type: ArrowType)
     if kind_of(column_type) == "timestamp" and pyarrow.types.is_timestamp(arrow_type):
         return arrow_type.unit in ("us", "ns") and zone_flags(filter(None, values)) <= {bool(arrow_type.tz)}
     if kind_of(column_type) == "decimal":
-        return bool(pyarrow.types.is_decimal(arrow_type))
+        return pyarrow.types.is_decimal(arrow_type) and are_within_scale(values, arrow_type.scale)
     if column_type == "uuid" and arrow_type == pyarrow.string():  # in a list, or with an old pyarrow
         return True
     return bool(arrow_type == _FIXED_TYPES.get(str(column_type)))

@@ -1,0 +1,95 @@
+"""Rejects the results with a value that its column's Parquet type cannot hold, such as NaN in a decimal column.
+
+The writer would otherwise turn the whole column into text. A single file chooses its types only when the job ends, and
+no row can fail by then, so results are checked as they arrive.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any, Container
+
+from palm.connectors.files.formats.line_batches import decode_typed_rows
+from palm.errors import ResultRejected
+from palm.named_jobs.row_values import NANOSECONDS, typed_value
+from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars_in
+
+_MICROSECOND_KINDS = {"time64", "duration"}
+"""A timestamp is not among them, because its column gets the nanoseconds of the source's."""
+
+_LONG_FRACTION = re.compile(rb'\.\d{7,}+[S"]')
+_MANY_DAYS = re.compile(rb"P\d{9}")
+
+_MIN_DURATION = timedelta(days=-106_751_991)
+_MAX_DURATION = timedelta(microseconds=2**63 - 1)
+"""Microseconds must fit in 64 bits. pyarrow converts the whole days first, so a negative duration has less room."""
+
+
+def check_storable(lines: bytes, types: ColumnType, partition_by: Container[str]) -> None:
+    """Raise ResultRejected if one of these JSON rows has such a value outside the partition columns."""
+    if not _may_have_unstorable(lines, types):
+        return
+    columns = types if isinstance(types, dict) else {"value": types}
+    for row in decode_typed_rows(lines, types):
+        for name, value in row.items():
+            if name not in partition_by:
+                _check_value(name, value, columns.get(name))
+
+
+def _may_have_unstorable(lines: bytes, types: ColumnType) -> bool:
+    """Search the text, which is many times as fast as decoding it."""
+    kinds = set(map(kind_of, scalars_in(types)))
+    if "decimal" in kinds and (b"NaN" in lines or b"Infinity" in lines):
+        return True
+    if "duration" in kinds and _MANY_DAYS.search(lines):
+        return True
+    return bool(kinds & _MICROSECOND_KINDS and _LONG_FRACTION.search(lines))
+
+
+def _check_value(column: str, value: Any, column_type: ColumnType) -> None:
+    if isinstance(value, str):
+        _check_text(column, value, column_type)
+    elif isinstance(value, list):
+        for item in value:
+            _check_value(column, item, _item_type(column_type))
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            _check_value(column, item, _member_type(column_type, key))
+
+
+def _check_text(column: str, text: str, column_type: ColumnType) -> None:
+    value = typed_value(text, column_type)
+    if isinstance(value, Decimal) and not value.is_finite():
+        raise ResultRejected(
+            f"the column {column!r} has {value}, which a Parquet decimal cannot hold: replace it with None"
+        )
+    if isinstance(value, timedelta) and not _MIN_DURATION <= value <= _MAX_DURATION:
+        raise ResultRejected(
+            f"the column {column!r} has a duration of {value.days} days, too long for Parquet: replace it with None"
+        )
+    if kind_of(column_type) in _MICROSECOND_KINDS and NANOSECONDS.search(text):
+        raise ResultRejected(
+            f"the column {column!r} has {text!r:.60}, whose nanoseconds would be lost: round it to microseconds, or "
+            "declare the field as str"
+        )
+
+
+def _item_type(column_type: ColumnType) -> ColumnType:
+    if isinstance(column_type, list):
+        return column_type[0]
+    if isinstance(column_type, dict):  # a tuple is stored as a list if its items have one type
+        first = column_type.get("0")
+        if all(item_type == first for item_type in column_type.values()):
+            return first
+    return None
+
+
+def _member_type(column_type: ColumnType, key: str) -> ColumnType:
+    if isinstance(column_type, dict):
+        return column_type.get(key)
+    if members := map_members(column_type):
+        _, item_type = members
+        return item_type
+    return None
