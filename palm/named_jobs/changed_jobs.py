@@ -1,4 +1,4 @@
-"""The advice that ends a `JobChanged` error.
+"""The advice that ends a `JobChanged` error, or the warning about a job that has already finished.
 
 An incremental job is never advised to replace its output: if its old inputs have been archived, one late row would then
 delete a whole partition.
@@ -7,7 +7,9 @@ delete a whole partition.
 from __future__ import annotations
 
 from palm.named_jobs.continuation import MOVE_FILE_AWAY, NEW_FOLDER, find_successor, load_roots
+from palm.named_jobs.job_records import value_sql
 from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
+from palm.named_jobs.stored_records import DirectRecord, RecordKind
 from palm.ports.journal import Transaction
 
 _REBUILD = f"To rebuild the output from all files, {NEW_FOLDER}"
@@ -27,6 +29,30 @@ def advice_for_settings(tx: Transaction, namespace: str, job: JobInfo, *, is_inc
             "would repeat rows, and must not have replace=True, with which one late row deletes its whole partition"
         )
     return general_advice(job.name, is_incremental=False)
+
+
+def advice_for_new_files(job: JobInfo, tx: Transaction) -> str:
+    """Return the advice for a run of a finished job, which reads no files."""
+    if _needs_whole_input(tx, job):
+        return f"Its results are computed from the whole input. {general_advice(job.name, is_incremental=False)}"
+    return (
+        "To read the new files in each run, start a new job with Files(..., incremental=True) or --incremental. It "
+        "reads the old files too, so give it a new folder"
+    )
+
+
+def _needs_whole_input(tx: Transaction, job: JobInfo) -> bool:
+    """Whether the route has a reduction, a window or timers, which an incremental job refuses.
+
+    The servers of a finished job need not be running, so the journal decides. Only those stages emit results that
+    belong to no message.
+    """
+    conditions = [
+        "EXISTS (SELECT 1 FROM palm_emitted WHERE job = palm_jobs.id)",
+        f"{value_sql(RecordKind.REDUCTION)} IS NOT NULL",
+        f"{value_sql(RecordKind.DIRECT, DirectRecord.REDUCES)} IS NOT NULL",
+    ]
+    return bool(tx.execute(f"SELECT 1 FROM palm_jobs WHERE id = ? AND ({' OR '.join(conditions)})", [job.id]))
 
 
 def _advice_for_incremental(tx: Transaction, namespace: str, job: JobInfo) -> str:

@@ -190,12 +190,12 @@ class ReductionSender:
             return ReductionHistory(earlier_keys=None)
         return ReductionHistory(earlier_keys=set())
 
-    def _next_history(self, keys: list[ResultKey], failures: dict[int, Ending], *, has_ended: bool) -> bytes | None:
-        """Return the encoded history once the results for `keys` are committed, or None if no run will need it."""
+    def _next_history(self, keys: list[ResultKey], failures: dict[int, Ending], *, has_ended: bool) -> bytes:
+        """Return the encoded history once the results for `keys` are committed."""
         history = self._history
         failed_messages = history.failed_messages | failures.keys()
         if has_ended and not failed_messages and not history.counted:
-            return None
+            return pack(ReductionHistory(earlier_keys=None))  # no run needs the keys, but this marks a reduction
         kept = history.kept.union(keys)
         counted = list(history.counted)
         if failures and history.kept:  # these messages succeeded in the run that committed those keys

@@ -18,7 +18,7 @@ from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
 from palm.named_jobs import continuation, incremental
 from palm.named_jobs.azure_containers import are_same, as_stored, save_descriptions
-from palm.named_jobs.changed_jobs import advice_for_settings, general_advice
+from palm.named_jobs.changed_jobs import advice_for_new_files, advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
@@ -69,11 +69,6 @@ MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
 another thread is blocked until that commit. Otherwise the job waits for the longest interval, because each commit costs
 CPU time.
 """
-
-ALREADY_FINISHED = (
-    "nothing was read, because the job has already finished. To read the new files in each run, start a new job with "
-    "Files(..., incremental=True) or --incremental. It reads the old files too, so give it a new folder"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +133,10 @@ class NamedJobRunner:
                 if isinstance(source, IterableSource | Merge):
                     source.check_finished(position)
                 if not has_waited and _reads_files(source):
-                    logging.getLogger("palm.client").warning("job %r: %s", job.name, ALREADY_FINISHED)
+                    advice = shared.journal.transact(partial(advice_for_new_files, job), read_only=True)
+                    logging.getLogger("palm.client").warning(
+                        "job %r: nothing was read, because the job has already finished. %s", job.name, advice
+                    )
                 return job
             if job is not None and job.state == "finished" and continuation.is_continued(job):
                 self._skip_continued(shared, job)

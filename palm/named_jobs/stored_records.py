@@ -167,7 +167,7 @@ class OwnerRecord(NamedTuple):
 
 
 class ReductionHistory(msgspec.Struct):
-    """The record that a pass with failures leaves for later runs. Its keys are bytes or strings."""
+    """The record that a pass leaves for later runs. Its keys are bytes or strings."""
 
     earlier_keys: set[Any] | None
     """The keys of the passes that have ended, or None if they are unknown."""

@@ -413,6 +413,29 @@ def test_repeating_a_finished_job_says_that_nothing_was_read(nights, direct):
     assert "nothing was read" in warning and "incremental=True" in warning
 
 
+class Counts(palm.MapReduceServer):
+    def map(self, row: dict) -> list[tuple[str, int]]:
+        return [("rows", 1)]
+
+    def add(self, one: int, other: int) -> int:
+        return one + other
+
+    @palm.function(finish=lambda key, count: None)
+    def drop(self, one: int, other: int) -> int:
+        return one + other
+
+
+@pytest.mark.parametrize("function", ["add", "drop"])
+@pytest.mark.parametrize("direct", [False, True])
+def test_repeating_a_finished_reduction_does_not_suggest_an_incremental_job(nights, direct, function):
+    nights.sim.serve(Counts, name="counts", allow_files=[nights.sim.folder])
+    nights.put("a.jsonl", 1)
+    for _ in range(2):
+        nights.run(f"counts.{function}", Files(nights.inbox), direct=direct)
+    [warning] = [warning for warning in nights.warnings() if "nothing was read" in warning]
+    assert "use another name" in warning and "incremental" not in warning
+
+
 def test_only_the_options_that_are_set_are_in_the_description():
     files = [Files("/in"), Files("/in", incremental=True), Files("/{id}.csv", replace=True, partition_by="day")]
     assert [pickle.loads(pickle.dumps(one)).describe() for one in files] == [

@@ -126,6 +126,25 @@ def test_an_output_that_would_be_damaged_is_refused(source, sink, cause, simulat
     assert (tmp_path / "a.csv").read_text() == "n\n1\n" and simulated.named_jobs.info("job").ledger.sent == 0
 
 
+@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize(("content", "warnings"), [(b'{"n":1}', 1), (b"Obj\x01", 0), (b'{"\0\0', 0)])
+def test_json_in_files_with_a_binary_suffix_gives_one_warning(sim, caplog, direct, content, warnings) -> None:
+    sim.serve(Letters, name="letters", allow_files=[sim.folder])
+    for name in "ab":
+        (sim.folder / f"{name}.in").write_bytes(content)
+    source, sink = Files(sim.folder / "*.in"), Files(sim.folder / "out/{id}.avro")
+
+    sim.client().run("job", source, "letters.echo", into=sink, direct=direct)
+
+    assert [file.read_bytes() for file in (sim.folder / "out").iterdir()] == [content] * 2
+    assert sum("gets a file of JSON" in message for message in caplog.messages) == warnings
+
+
+def test_refusal_of_a_binary_suffix_says_when_a_file_for_each_result_helps(simulated: Client, tmp_path: Path) -> None:
+    with pytest.raises(BadRequest, match=r"only if the function returns the bytes of a whole \.avro file"):
+        simulated.run("job", ROWS, "letters.echo", into=Files(tmp_path / "out.avro"))
+
+
 def test_a_formula_stays_text_with_the_option_and_gives_one_warning_without(simulated, tmp_path, caplog) -> None:
     rows = [{"a": "=1+1", "b": -5}, {"a": "@x", "b": "-2.5"}]
     sinks = [Files(tmp_path / "safe.csv", spreadsheet=True), Files(tmp_path / "plain.csv")]

@@ -12,7 +12,7 @@ import logging
 import posixpath
 import re
 import zlib
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Callable, Iterator, Sequence
@@ -56,6 +56,9 @@ _BINARY_SUFFIX = re.compile(
     r"|pkl|pickle|msgpack|bson|sav|dta|sas7bdat|rds|mat|png|jpe?g|gif|tiff?|webp|wav|mp[34]|tar|tgz|7z|rar|br|snappy)$",
     re.IGNORECASE,
 )
+_SAMPLE_BYTES = 1024
+_START_OF_JSON = re.compile(rb"[\[{][^\x00-\x08]+")
+"""Matches the start of an object or an array. A binary file that begins with a bracket soon has a control byte."""
 
 
 class FileSink:
@@ -85,11 +88,11 @@ class FileSink:
             is_special = self._is_single_file and (self._traits.is_whole or location.is_special())
         if "*" in target or is_special:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
-        if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
-            raise BadRequest(
-                f"{location.url} cannot be written as {suffix[0]}: use .csv, .jsonl or .parquet for one file, "
-                f"or a path such as 'out/{{id}}{suffix[0]}' for a file for each result"
-            )
+        suffix = _BINARY_SUFFIX.search(stem)
+        if suffix and self._is_single_file and options.format is None:
+            raise BadRequest(f"{location.url} cannot be written as {suffix[0]}: {_advice_for_suffix(suffix[0])}")
+        self._unchecked_suffix = suffix[0] if suffix and self._traits.is_whole else None
+        """The binary suffix of a sink with a file for each result, until the first result has been checked for JSON."""
         if self._is_single_file and (placeholder := _PLACEHOLDER.search(target)):
             _LOG.warning("%s is the name of one file: only {id} is replaced, and not %s", location.url, placeholder[0])
         if not self._is_single_file and (placeholder := _PLACEHOLDER.search(location.url)):
@@ -181,6 +184,8 @@ class FileSink:
         # If an id is repeated, its last result must win, in whatever order the uploads end.
         contents = {file_name_for(self._target, id): payload for id, payload in output}
         for_each(self._location, lambda name: self._write_bytes(name, contents[name]), list(contents))
+        if output.payloads:
+            self._warn_if_json(output.payloads[0][:_SAMPLE_BYTES])
 
     def _write_lines(self, types: ColumnType, name: str, final: str, lines: bytes, columns: Sequence[str]) -> None:
         self._write_file(name, final, [lambda: io.BytesIO(lines)], types, columns=columns)
@@ -209,6 +214,16 @@ class FileSink:
                 "%s is one file with a line for each result, but the results are not text: "
                 "to get a file for each result, start a new job with a path such as 'out/{id}'",
                 self._location.url,
+            )
+
+    def _warn_if_json(self, start_of_result: bytes) -> None:
+        suffix, self._unchecked_suffix = self._unchecked_suffix, None
+        if suffix and _START_OF_JSON.fullmatch(start_of_result):
+            _LOG.warning(
+                "%s gets a file of JSON for each result, because PALM does not convert results to %s: %s",
+                self._location.url,
+                suffix,
+                _advice_for_suffix(suffix),
             )
 
     def _write_bytes(self, name: str, content: bytes) -> None:
@@ -252,6 +267,13 @@ class FileSink:
                 self._folder.publish(attempts)
             else:
                 rename_all(self._location, {f"{self.scratch}/{name}": self._place_of(id) for name, id, _ in attempts})
+            if self._unchecked_suffix and attempts:
+                _, first_id, _ = attempts[0]
+                self._check_published_file(self._place_of(first_id))
+
+    def _check_published_file(self, name: str) -> None:
+        with suppress(OSError), self._location.open_for_reading(name) as file:  # a consumer may have taken it already
+            self._warn_if_json(file.read(_SAMPLE_BYTES))
 
     def _place_of(self, id: str) -> str:
         if self._is_single_file:
@@ -401,3 +423,10 @@ class FileSink:
             raise
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{self._location.url} cannot be written: {error_text(error)}") from error
+
+
+def _advice_for_suffix(suffix: str) -> str:
+    return (
+        f"write rows to .csv, .jsonl or .parquet. A path with {{id}} stores each result unchanged, so use it with "
+        f"{suffix} only if the function returns the bytes of a whole {suffix} file"
+    )
