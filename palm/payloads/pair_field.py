@@ -11,6 +11,7 @@ import msgspec
 
 from palm.payloads import marks
 from palm.payloads.codecs import PICKLE, json_codec_of
+from palm.payloads.collected_values import CollectedValues, is_collectable
 from palm.payloads.json_codec import encode_marked
 from palm.payloads.values import ValueCodec
 
@@ -33,7 +34,12 @@ class PairField:
         self.scalars = set() if is_pickled else _scalars_of(hint)
         """The types of which a plain type consists. The set is empty for any other type."""
         self.codec = PICKLE if is_pickled else _json_codec(hint)
+        self.decode = self.codec.decode
         self._name = name
+        self._shortcut = None
+        if name == "value" and not is_pickled and not self.scalars and is_collectable(hint):
+            self._shortcut = CollectedValues(hint, self.codec)
+            self.decode = self._shortcut.decode
 
     def is_plain(self, column: Sequence[Any]) -> bool:
         """Whether the hint is plain, and all values have exactly its types and can be encoded."""
@@ -43,6 +49,8 @@ class PairField:
         """Return a copy of the value as another worker would decode it, and its encoding. Raises BadPair unless the
         copy equals the value.
         """
+        if self._shortcut is not None and (copy_and_encoding := self._shortcut.round_trip(value)):
+            return copy_and_encoding
         try:
             encoded = self.codec.encode(value)
             copy = self.codec.decode(encoded)

@@ -202,7 +202,7 @@ class PairCodec:
             key, value = self.value.codec.decode(pair)
             return EncodedKey(pickle.dumps(key), ""), value
         comma = _end_of_key(pair)
-        return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
+        return EncodedKey(pair[1:comma], ""), self.value.decode(pair[comma + 1 : -1])
 
 
 def _as_iterable(pairs: Any) -> Any:
