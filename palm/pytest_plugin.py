@@ -15,6 +15,7 @@ import os
 import re
 import shlex
 import sys
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterable, Iterator
 
@@ -154,9 +155,22 @@ def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     if session is not None and session.sim is not None:
         yield session.sim
         return
-    simulation = Simulation(seed=request.config.getoption("--palm-seed") or 0).__enter__()
-    yield simulation
-    _end_simulations([simulation], request.node)
+    with _web_state_restored(request.node):
+        simulation = Simulation(seed=request.config.getoption("--palm-seed") or 0).__enter__()
+        yield simulation
+        _end_simulations([simulation], request.node)
+
+
+def _web_state_restored(item: pytest.Function) -> AbstractContextManager[None]:
+    """Keep a web application unchanged by the fixtures that pytest sets up before `explore` creates its own."""
+    if not _is_explored(item):
+        return nullcontext()
+    from palm.testing.explorer.module_state import ModuleState
+    from palm.testing.explorer.pytest_session import fixture_code
+    from palm.testing.explorer.web_tests import calls_serve_web
+
+    code = fixture_code(item)
+    return ModuleState(item.module, test_code=code).restored() if calls_serve_web(code) else nullcontext()
 
 
 # -- tests that ask for a simulation ----------------------------------------------------------------------------------

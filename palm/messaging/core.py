@@ -93,6 +93,21 @@ class ClientCore:
         )
         self.call: Callable[..., Steps[Any]] = self.caller.call
 
+    def copy_to(self, world: ClientWorld, namespace: str) -> ClientCore:
+        """Return an unconnected client with the same options in a simulated `world`. It saves no dead letters."""
+        core = ClientCore(
+            world,
+            timeout=self.timeout,
+            ready_timeout=self.ready_timeout,
+            window=self._window,
+            window_bytes=self._window_bytes,
+            max_payload_bytes=self.max_payload_bytes,
+            journal=self.journal_url or None,
+            namespace=namespace,
+        )
+        core.middleware = self.middleware
+        return core
+
     def reset_after_fork(self) -> None:
         """In a forked child process, discard the inherited connection, jobs and calls, which belong to the parent
         process.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Callable, Mapping, Sequence
+from typing import Callable, Mapping, Protocol, Sequence
 
 from palm.core.kinds import traits_of
 from palm.core.message import Peer
@@ -60,6 +60,15 @@ a process supervisor such as systemd.
 POLL_INTERVAL_NS = 50_000_000
 
 
+class Program(Protocol):
+    """A process that is not a PALM server and has no record in the registry, such as that of a web application."""
+
+    is_serving: bool
+
+    def drain(self, stopped: Callable[[], None]) -> None:
+        """Begin a graceful shutdown, and call `stopped` once when the process may exit."""
+
+
 @dataclass(slots=True)
 class SimInstance:
     """One instance of a server, tracked across all its restarts.
@@ -83,6 +92,8 @@ class SimInstance:
     """The number of child processes that the instance has started, across all restarts."""
     refused: NameTaken | StartFailed | None = None
     """The error that prevented the instance from starting, if any."""
+    program: Program | None = None
+    """The instance's latest process, if it does not run a PALM server."""
 
     @property
     def name(self) -> str:
@@ -140,6 +151,8 @@ class ServerSpec:
     """
     start_ns: int = 0
     """The simulated time (ns) at which the server's instances start."""
+    start_program: Callable[[SimInstance, Host], Program] | None = None
+    """If set, it starts each process, in which no PALM server runs. The cluster then never calls `make`."""
 
 
 class Cluster:
@@ -235,10 +248,12 @@ class Cluster:
         """Start one instance on each host in `spec.machines`. Raises BadRequest if `spec.functions` names a function
         that the server class does not have.
         """
-        server = _construct_server(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
-        functions_of(server, spec.functions or default_function_names(server))
-        traits_of(server)
-        hooks_of(server)
+        if spec.start_program is None:
+            environment = ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True)
+            server = _construct_server(spec.make, environment)
+            functions_of(server, spec.functions or default_function_names(server))
+            traits_of(server)
+            hooks_of(server)
         self._specs[spec.name] = spec
         instances = [SimInstance(spec.name, index, machine) for index, machine in enumerate(spec.machines)]
         self.instances[spec.name] = instances
@@ -292,7 +307,14 @@ class Cluster:
         )
         instance.host = host
         instance.is_draining = False
-        host.stacks.start(partial(self._construct, instance, host))  # a constructor may wait for a database
+        if spec.start_program is None:
+            host.stacks.start(partial(self._construct, instance, host))  # a constructor may wait for a database
+            return
+        instance.refused = None
+        instance.program = spec.start_program(instance, host)
+        self._by_peer[host.transport.peer] = instance
+        self._record(EntryKind.STARTED, instance, host.transport.peer)
+        host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.CRASHED))
 
     def _construct(self, instance: SimInstance, host: Host) -> None:
         spec = self._specs[instance.server]
@@ -413,7 +435,11 @@ class Cluster:
         This method does nothing if the instance is already shutting down.
         """
         host, serving = instance.host, instance.serving
-        if host is None or serving is None or not host.alive:
+        if host is not None and host.alive and instance.program is not None:
+            if not instance.is_draining:
+                instance.is_draining = True
+                instance.program.drain(partial(self._on_drained, host, then))
+        elif host is None or serving is None or not host.alive:
             self.crash(instance)  # the process may still be running the server's constructor
             then()
         elif not instance.is_draining:
@@ -427,6 +453,9 @@ class Cluster:
         assert context is not None, "it is created with the server object"
         await context.drain(host, serving.drain, serving.settings.drain_s)
         await serving.aclose()
+        self._on_drained(host, then)
+
+    def _on_drained(self, host: Host, then: Callable[[], None]) -> None:
         self._end(host)
         self.world.kernel.call_soon(then)
 
@@ -489,7 +518,9 @@ class Cluster:
         return any(self.world.processes[name].alive for name in self.connecting)
 
     def is_serving(self, instance: SimInstance) -> bool:
-        """Whether the instance is up and its current process is in the registry."""
+        """Whether the instance is up and its current process is in the registry, or its program has started."""
+        if instance.program is not None:
+            return instance.is_up and instance.program.is_serving
         registered = self.registered.get(instance.server, {})
         return instance.is_up and instance.host is not None and instance.host.transport.peer in registered
 

@@ -146,7 +146,7 @@ class SimSignal:
     def wait(self, timeout_s: float | None) -> bool:
         host, kernel = self._host, self._host.kernel
         if not self._open:
-            if host.stacks.is_in_thread:
+            if host.may_block:
                 host.wait_in(self._waiting, None if timeout_s is None else _ns(timeout_s), self._is_routine)
             elif kernel.running:
                 raise HarnessError(
@@ -485,10 +485,15 @@ class Host:
             self._loop = SimEventLoop(self, UserEnvironment(self, "loop"))  # type: ignore[abstract]  # set at import
         return self._loop
 
+    @property
+    def may_block(self) -> bool:
+        """Whether the calling user code may sleep or wait. A web application may even block its event loop."""
+        return self.stacks.is_in_thread or (self.state.is_web and self.stacks.can_park)
+
     def pause(self, duration: int) -> None:
         """Suspend the calling user code for `duration` ns of simulated time."""
         if duration > 0:
-            if not self.stacks.is_in_thread:
+            if not self.may_block:
                 raise HarnessError(
                     f"{self.name}: time.sleep in an async handler or a constructor would stop the whole process; "
                     "await asyncio.sleep, or sleep in a function"

@@ -16,6 +16,7 @@ from palm.testing.reduction import check_reduction
 from palm.testing.rules import ledger_is_exact, nothing_is_open
 from palm.testing.simulate import Link, Simulation, simulate
 from palm.testing.weak_tests import WeakTestWarning
+from palm.testing.web.server import WebServer
 
 if TYPE_CHECKING:
     from palm.testing.machine import PalmMachine
@@ -33,6 +34,7 @@ __all__ = [
     "Rollout",
     "Simulation",
     "WeakTestWarning",
+    "WebServer",
     "befall",
     "check_reduction",
     "explore",

@@ -256,7 +256,7 @@ def _disagreements(executions: list[Execution]) -> Iterator[Fact]:
     instance, the most recent such call is used. Only calls that wrote no data are compared.
     """
     answers = [call for call in executions if call.outcome == "returned" and not _writes(call)]
-    for runs in _groups(answers, lambda call: (call.function, call.payload)).values():
+    for runs in _groups(answers, lambda call: (call.function, call.payload, call.request)).values():
         for call, other in combinations({run.instance: run for run in runs}.values(), 2):
             if call.result != other.result:
                 text = (
@@ -368,12 +368,16 @@ def _row(step: Step, times: int = 1) -> tuple[str, ...]:
     time = f"{step.at_ns / NANOSECONDS:.3f} s"
     if step.kind == EVENT:
         return time, step.instance, "", "", f"*** {step.outcome or step.description.replace('`', '')}"
-    payload = "" if step.execution is None else step.execution.payload[:24]
+    payload = "" if step.execution is None else _short_payload(step.execution)
     text = " ".join(describe(step).split())
     if len(text) > 100:  # the end has a statement's conditions and its outcome
         text = f"{text[:35]} ... {text[-60:]}"
     text += f" ({times} times)" if times > 1 else ""
     return time, step.instance, payload, location(step.source), text
+
+
+def _short_payload(execution: Execution) -> str:
+    return execution.payload[: 24 if execution.request is None else 48]
 
 
 # -- tests that prove little ------------------------------------------------------------------------------------------

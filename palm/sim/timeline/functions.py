@@ -93,18 +93,12 @@ class FunctionTracer:
             self._timeline.call_log.end(execution, result)
         shown = show(result)
         self._timeline.end(execution, "returned", shown)
-        _report_blocking(RETURN, f"returns {shown}")
+        report_blocking(RETURN, f"returns {shown}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
-        error = checked(error)
-        execution.answer = label_of(error) if is_answer(error) else ""
-        text = execution.answer or type(error).__name__
-        with suppress(Exception):  # an error from the user's __str__ must not replace this one
-            text = f"{text}: {error}".removesuffix(": ").partition("\n")[0][:200]
-        execution.line = _raised_at(error) or execution.line
-        execution.error_types = tuple(kind.__name__ for cause in causes(error) for kind in type(cause).__mro__)
+        text = record_error(execution, error)
         self._timeline.end(execution, "raised", text)
-        _report_blocking(RETURN, f"raises {text}")
+        report_blocking(RETURN, f"raises {text}")
 
     # -- plain functions ----------------------------------------------------------------------------------------------
 
@@ -113,7 +107,7 @@ class FunctionTracer:
             execution = begin(payloads)
             if execution is None:
                 return function(*payloads)
-            _report_blocking(START, f"starts {execution.function}")
+            report_blocking(START, f"starts {execution.function}")
             try:
                 result = function(*payloads)
             except Exception as error:  # recorded, and raised again
@@ -151,7 +145,7 @@ class FunctionTracer:
             if execution is None:
                 return await function(*payloads)
             try:
-                await _report(START, f"starts {execution.function}")
+                await report(START, f"starts {execution.function}")
                 running = function(*payloads)
                 result = await _report_awaits(execution, running, running)
             except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
@@ -175,7 +169,7 @@ class FunctionTracer:
                     return
                 first: list[Any] = []
                 try:
-                    await _report(START, f"starts {execution.function}")
+                    await report(START, f"starts {execution.function}")
                     while True:
                         result = await _report_awaits(execution, anext(results), results)
                         first += [result][: MAX_SHOWN_RESULTS - len(first)]
@@ -196,12 +190,28 @@ class FunctionTracer:
             await asyncio.sleep(delay_ns / NANOSECONDS)
 
 
-def _report_blocking(kind: str, description: str) -> None:
+def record_error(execution: Execution, error: BaseException) -> str:
+    """Store in a call the exception that has ended it, and return that exception as one line."""
+    error = checked(error)
+    execution.answer = label_of(error) if is_answer(error) else ""
+    text = execution.answer or type(error).__name__
+    with suppress(Exception):  # an error from the user's __str__ must not replace this one
+        text = f"{text}: {error}".removesuffix(": ").partition("\n")[0][:200]
+    execution.line = _raised_at(error) or execution.line
+    execution.error_types = error_types_of(error)
+    return text
+
+
+def error_types_of(error: BaseException) -> tuple[str, ...]:
+    return tuple(kind.__name__ for cause in causes(error) for kind in type(cause).__mro__)
+
+
+def report_blocking(kind: str, description: str) -> None:
     for delay_ns in effects.report_moment(kind, description):
         cast(effects.Process, effects.current_process()).block(delay_ns)
 
 
-async def _report(kind: str, description: str) -> None:
+async def report(kind: str, description: str) -> None:
     for delay_ns in effects.report_moment(kind, description):
         await asyncio.sleep(delay_ns / NANOSECONDS)
 
@@ -225,7 +235,7 @@ def _report_awaits(execution: Execution, awaitable: Any, owner: object) -> Gener
         try:
             yield future
             if not is_in_effect:
-                yield from _report(AWAIT, "resumes").__await__()
+                yield from report(AWAIT, "resumes").__await__()
         except GeneratorExit:
             awaitable.close()
             raise

@@ -155,7 +155,8 @@ def _wrap_test(
 
         session = Session.current or (own_session if examples.example_count() else Session())
         session.before_runs()
-        session.modules = session.modules or ModuleState(sys.modules.get(test.__module__))
+        if session.modules is None:
+            session.modules = ModuleState(sys.modules.get(test.__module__), test_code=[test, *session.fixture_code()])
         runner = Runner(body, session.fixtures, session.modules, sim_options)
         _explore(runner, options, session, arguments)
 

@@ -16,6 +16,7 @@ from palm.sim.timeline.model import Execution
 from palm.testing.explorer.injector import Hang, InjectedFault
 from palm.testing.explorer.plan import LONG_FAULTS
 from palm.testing.simulate import Simulation
+from palm.testing.web.errors import ExplainedByFault, has_escaped
 
 RECOVERY_NS = 30 * NANOSECONDS
 """The time that the cluster is given to recover after the last injected fault. A timeout that occurs after this
@@ -48,7 +49,9 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
     if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
         return False
     for cause in causes(error):
-        if isinstance(cause, _DOCUMENTED):
+        if has_escaped(cause):
+            return False
+        if isinstance(cause, (*_DOCUMENTED, ExplainedByFault)):
             return True
         if isinstance(cause, errors.JournalError):
             return cause.reason == "unavailable"
@@ -57,6 +60,18 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
         if isinstance(cause, (*_TIMEOUTS, TimeoutError)):
             return _recovers(sim, faults)
     return False
+
+
+def excuses_request(sim: Simulation, faults: list[InjectedFault], request: Execution) -> bool:
+    """Return whether the faults explain the exception or the 5xx status with which a request has ended.
+
+    The rules are those for a function's exception, except that a delay excuses nothing: it is ordinary timing.
+    """
+    candidates = [request]
+    if errors.HandlerFailed.__name__ in request.error_types:
+        candidates += [execution for execution in sim.timeline.executions if execution.outcome == "raised"]
+    excuses = [fault for fault in faults if fault.point.fault != "delay"]
+    return any(_may_raise(execution, fault) for execution in candidates for fault in excuses)
 
 
 def _is_expected_failure(failure: errors.HandlerFailed, sim: Simulation, faults: list[InjectedFault]) -> bool:

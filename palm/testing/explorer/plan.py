@@ -82,7 +82,9 @@ def faults_at(step: Step, phase: Phase) -> dict[str, float]:
     if step.kind == AWAIT:
         return {"delay": 0.1, "kill": 0.3, "pause": 0.6} if phase == "before" else {}
     if step.kind == RETURN:
-        return {"duplicate": 0.05, "delay": 0.7} if phase == "after" else {}
+        # Nothing sends a request again, so the kill that makes a message run twice is only a kill.
+        kill = "kill" if step.execution is not None and step.execution.request is not None else "duplicate"
+        return {kill: 0.05, "delay": 0.7} if phase == "after" else {}
     read_penalty = 0.0 if step.writes else 0.3
     if step.kind == "postgres" and _TRANSACTION_CONTROL.fullmatch(step.description):
         read_penalty = 1.5  # faults at the neighbouring statements have the same effect

@@ -29,6 +29,7 @@ from palm.testing.explorer.injector import MILLISECONDS, Opportunity
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point, faults_at
 from palm.testing.explorer.ranking import Ranking
 from palm.testing.explorer.runner import Run
+from palm.testing.web.errors import ExplainedByFault
 
 OTHER_SEEDS = 20
 SEED_WEIGHT = 0.2
@@ -85,6 +86,8 @@ class Coverage:
     runs: int = 0
     expected_errors: Counter[str] = field(default_factory=Counter)
     """The number of runs that ended with an acceptable error, by the name of that error."""
+    interrupted_requests: int = 0
+    """How many of those errors were those of a request to a web application."""
     messages_affected: int = 0
     unseen: str = ""
     """An effect of a server at which `explore` cannot inject faults, if there is one."""
@@ -207,6 +210,7 @@ class Search:
             coverage.points -= 1  # the injector spared a store's last replica
         if run.error is not None and run.is_error_expected:
             coverage.expected_errors[label_of(run.error)] += 1
+            coverage.interrupted_requests += isinstance(run.error, ExplainedByFault)
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if faults == 0:
             self._add_singles(run)

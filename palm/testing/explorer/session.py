@@ -35,6 +35,10 @@ class Session:
         a failing example and expects the same failure.
         """
 
+    def fixture_code(self) -> list[object]:
+        """Return the functions and classes, besides the test itself, that prepare each run."""
+        return []
+
     def before_runs(self) -> None:
         """Hook that `explore` calls before it starts running the test."""
 

@@ -8,6 +8,7 @@ Subprocesses, signals and any other use of sockets raise an error.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import sys
 from asyncio import events, tasks
@@ -55,10 +56,14 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._scheduler = self.process = scheduler
         self._environment = environment
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._wrapped: dict[asyncio.Task[Any], Any] = {}
+        """The coroutines that `wrap_coroutine` has replaced. They must be closed if their task never starts."""
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         """The async generators that have started on this loop, oldest first."""
         self._outer_hooks = sys.get_asyncgen_hooks()
         self._numbers = count(1)
+        self.wrap_coroutine: Callable[[Any], Any] | None = None
+        """Returns the coroutine that a new task runs in place of the given one."""
         self._ready: deque[asyncio.Handle] = deque()
         """A queue whose first entry is the callback that is running. The other entries are the callbacks that became
         due while the running callback was blocked.
@@ -86,6 +91,13 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         task = self.create_task(call())
         task.add_done_callback(lambda task: self._scheduler.call_soon(partial(ended, task)))
         return task
+
+    def unfinished_tasks(self) -> list[asyncio.Task[Any]]:
+        return [task for task in self._tasks if not task.done()]
+
+    def finish(self) -> None:
+        """Close a loop whose tasks have all ended, as `asyncio.run` does."""
+        self._closed = True
 
     def crash(self) -> None:
         """Stop the event loop of a crashed process permanently. The loop's coroutines stay suspended until the
@@ -166,7 +178,10 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             context = copy_context()
             context.run(INHERITED.set, current_origin())
             context.run(INHERITED_KIND.set, client_kind())
-        task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name, context=context, **options)
+        wrapped = coro if self.wrap_coroutine is None or not inspect.iscoroutine(coro) else self.wrap_coroutine(coro)
+        task: asyncio.Task[Any] = asyncio.Task(wrapped, loop=self, name=name, context=context, **options)
+        if wrapped is not coro:
+            self._wrapped[task] = coro
         self._tasks[task] = None
         task.add_done_callback(self._forget)  # `python_internals` ignores only the loop's own methods
         return task
@@ -298,9 +313,13 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
                 close_completely(generator)
             for task in list(self._tasks):  # a library's clean-up may have created more
                 close_completely(task.get_coro())
+            for coroutine in list(self._wrapped.values()):
+                close_completely(coroutine)
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
+        if task in self._wrapped:
+            self._wrapped.pop(task).close()
 
 
 def _end(future: asyncio.Future[Any], end: Callable[[Any], None], value: Any) -> None:

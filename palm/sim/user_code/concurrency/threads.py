@@ -75,6 +75,21 @@ def simulate_thread_pool(pools: Any, patches: Patches) -> None:
         patches.simulate(pool, "_get_sentinels", lambda environment, self: [])
 
 
+def separate_anyio_pool(pool_class: Any, patches: Patches) -> None:
+    """Give each process its own worker threads of anyio, whose newer versions keep one global pool of them."""
+    real = pool_class.submit
+
+    def submit(pool: Any, *args: Any, **options: Any) -> Any:
+        if (process := current_process()) is not None:
+            if pool not in process.state.pools:
+                process.state.pools[pool] = pool_class()
+            pool = process.state.pools[pool]
+        return real(pool, *args, **options)
+
+    if real.__module__ != __name__:  # otherwise it is already patched
+        patches.set(pool_class, "submit", submit)
+
+
 class _SimThread:
     """The simulator's state for one `Thread` object."""
 

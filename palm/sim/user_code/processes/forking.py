@@ -9,12 +9,13 @@ import sqlite3
 import sys
 from collections.abc import Container, Iterator
 from copy import copy
-from functools import cache, lru_cache
+from functools import cache, lru_cache, update_wrapper
 from operator import is_
-from types import BuiltinMethodType, MethodType, MethodWrapperType
+from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NoReturn
 
 from palm.sim.user_code.concurrency.locks import SIMULATED, Lock, RLock
+from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.processes.mutable_parts import Contents, library_globals
 from palm.sim.user_code.unsupported.refusals import KAFKA_CLIENT
@@ -31,9 +32,13 @@ _BOUND_METHODS = (BuiltinMethodType, MethodType, MethodWrapperType)
 
 
 class Copies:
-    """The copies for one process. Objects whose ids are in `shared` are not copied."""
+    """The copies for one process. Objects whose ids are in `shared` are not copied.
 
-    def __init__(self, shared: Container[int]) -> None:
+    If `proxies_caches`, a `ProcessCache` takes the place of each `lru_cache`.
+    """
+
+    def __init__(self, shared: Container[int], *, proxies_caches: bool = False) -> None:
+        self._proxies_caches = proxies_caches
         self._shared = shared
         self._in_libraries = library_globals()
         self._copies: dict[int, Any] = {}
@@ -65,7 +70,7 @@ class Copies:
         if _is_small_array(value):
             return value.copy()
         if kind is _Cache:
-            return lru_cache(**value.cache_parameters())(value.__wrapped__)
+            return ProcessCache(value) if self._proxies_caches else _empty_cache(value)
         if kind is _NativeQueue:
             return queue.SimpleQueue()
         if kind is itertools.count:
@@ -76,6 +81,47 @@ class Copies:
             return self._own(value.connection).cursor() if kind is sqlite3.Cursor else _reopen(value)
         except sqlite3.ProgrammingError:  # it is closed
             return value
+
+
+class ProcessCache:
+    """Stands for an `lru_cache` function, and calls the running process's own copy of it.
+
+    A web framework remembers its dependencies in objects that all processes and runs share, so it must not be given the
+    copy of one process. This object is equal to the original, which may be a key of `dependency_overrides`.
+    """
+
+    def __init__(self, original: Any) -> None:
+        update_wrapper(self, original.__wrapped__)
+        self._original = original
+
+    def __call__(self, *args: Any, **named: Any) -> Any:
+        return self._own()(*args, **named)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else MethodType(self, instance)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_original":  # a copy is being made
+            raise AttributeError(name)
+        return getattr(self._own(), name)
+
+    def __eq__(self, other: object) -> bool:
+        return self._original is (other._original if isinstance(other, ProcessCache) else other)
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
+    def _own(self) -> Any:
+        process = current_process()
+        if process is None or (caches := process.state.caches) is None:
+            return self._original
+        if self not in caches:
+            caches[self] = _empty_cache(self._original)
+        return caches[self]
+
+
+def _empty_cache(original: Any) -> Any:
+    return lru_cache(**original.cache_parameters())(original.__wrapped__)
 
 
 def is_copied(value: object) -> bool:
@@ -128,6 +174,24 @@ def is_cache(value: object) -> bool:
     return type(value) is _Cache
 
 
+def is_application(value: object) -> bool:
+    """Whether a value is an ASGI or WSGI application, judging by the conventional names of its parameters."""
+    kind: type = type(value)
+    return _takes_requests(value) if kind is FunctionType else _is_application_class(kind)
+
+
+@lru_cache(maxsize=4096)
+def _is_application_class(kind: type) -> bool:
+    return any(_takes_requests(vars(base).get("__call__")) for base in kind.__mro__)
+
+
+def _takes_requests(function: object) -> bool:
+    if type(function) is not FunctionType:
+        return False
+    parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
+    return parameters[-3:] == ("scope", "receive", "send") or parameters[-2:] == ("environ", "start_response")
+
+
 def engine_class() -> type | None:
     """Return SQLAlchemy's `Engine`, if it has been imported."""
     return getattr(sys.modules.get("sqlalchemy.engine.base"), "Engine", None)
@@ -137,7 +201,12 @@ def is_peewee_database(value: object) -> bool:
     return issubclass(type(value), getattr(sys.modules.get("peewee"), "Database", ()))
 
 
+def has_own_pool(engine: Any) -> bool:
+    """Whether each process needs its own pool. A database in memory exists only in its one connection."""
+    return engine.dialect.name != "sqlite" or engine.url.database not in (None, "", ":memory:")
+
+
 def replace_pool(engine: Any) -> None:
     """Make an engine open its own connections, as SQLAlchemy advises after a fork."""
-    if engine.dialect.name != "sqlite" or engine.url.database not in (None, "", ":memory:"):
+    if has_own_pool(engine):
         engine.pool = engine.pool.recreate()  # `dispose(close=False)` needs SQLAlchemy 1.4.33

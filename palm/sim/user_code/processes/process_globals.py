@@ -19,7 +19,14 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
-from palm.sim.user_code.processes.forking import Copies, engine_class, is_cache, is_peewee_database, replace_pool
+from palm.sim.user_code.processes.forking import (
+    Copies,
+    engine_class,
+    is_application,
+    is_cache,
+    is_peewee_database,
+    replace_pool,
+)
 from palm.sim.user_code.processes.mapped_classes import is_mapped
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
@@ -47,9 +54,15 @@ class Sharing(NamedTuple):
 
 
 class ProcessGlobals:
-    """The state of the user's modules in each simulated process. Code outside these processes uses the key None."""
+    """The state of the user's modules in each simulated process. Code outside these processes uses the key None.
 
-    def __init__(self, sharing: Callable[[ModuleType | type], Sharing] = lambda holder: Sharing()) -> None:
+    If the test `serves_web`, web applications are left out, because each gets an `ApplicationState`.
+    """
+
+    def __init__(
+        self, sharing: Callable[[ModuleType | type], Sharing] = lambda holder: Sharing(), *, serves_web: bool = False
+    ) -> None:
+        self.serves_web = serves_web
         self.parts: list[Part] = []
         self._sharing = sharing
         self._saved: dict[object, list[Contents]] = {None: []}
@@ -109,7 +122,8 @@ class ProcessGlobals:
             return
         before, after = self._save(), self._saved[process]
         if len(after) < len(self.parts):
-            after += map(Copies(self._shared).replace_in, self._saved[None][len(after) :])
+            copies = Copies(self._shared, proxies_caches=self.serves_web)
+            after += map(copies.replace_in, self._saved[None][len(after) :])
         for index in compress(count(), map(is_not, before, after)):
             self._active.add(index)
             with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
@@ -174,12 +188,15 @@ class ProcessGlobals:
             self._idle = Snapshot([part for part in self.parts if id(part.owner) not in owners])
         return saved
 
+    def _is_skipped(self, value: object) -> bool:
+        return self.serves_web and is_application(value)
+
     def _share(self, values: list[Any]) -> list[Part]:
         """Mark all that the values refer to as shared, except for connection pools. Return the parts found."""
         found: list[Part] = []
         skipped, engine = library_globals(), engine_class()
         for value in values:
-            if id(value) in self._seen or id(value) in skipped:
+            if id(value) in self._seen or id(value) in skipped or self._is_skipped(value):
                 continue
             if type(value) is engine:
                 self._engines.append(value)
@@ -200,7 +217,7 @@ class ProcessGlobals:
         known = len(self._seen)
         skipped, engine = library_globals(), engine_class()
         for value in values:
-            if id(value) in self._seen or id(value) in skipped or is_opaque(value):
+            if id(value) in self._seen or id(value) in skipped or is_opaque(value) or self._is_skipped(value):
                 continue
             if not is_in_library and _is_library_object(value):
                 found += self._search([value], is_in_library=True)

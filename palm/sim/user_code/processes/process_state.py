@@ -16,20 +16,24 @@ class ProcessState:
 
     Attributes:
         is_server: Whether the process runs a server, and not the test, a client or a service.
+        is_web: Whether that server is a web application.
         exits_cleanly: Whether the process exits normally instead of being killed, so that its open files are flushed.
         exit_origin: Where user code ended the process, as with `os._exit`, if it did.
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
+        caches: The process's own copy of each `lru_cache`, if `ProcessCache` separates them.
         serial: The last number returned by `next_serial`.
     """
 
     is_server: bool = False
+    is_web: bool = False
     exits_cleanly: bool = False
     exit_origin: Origin | None = None
     threads: int = 0
     main_thread: threading.Thread | None = None
     pools: dict[Any, Any] = field(default_factory=dict)
+    caches: dict[Any, Any] | None = None
     serial: int = 0
 
     def next_serial(self) -> int:

@@ -1,0 +1,113 @@
+"""Records the requests of a web application as function calls, so that faults can be injected at their steps."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import re
+from collections.abc import Callable, Coroutine, Generator
+from types import AsyncGeneratorType, coroutine
+from typing import Any
+
+from palm.core.message import Header, JobId, Peer
+from palm.sim.services.applications import Request
+from palm.sim.timeline.functions import record_error, report, report_blocking
+from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, RequestKey, Timeline
+from palm.sim.user_code.effects import Process
+from palm.sim.user_code.origin import INHERITED, Message, Origin, SourceLine
+from palm.sim.user_code.user_files import is_user_file
+
+_ID_SEGMENT = re.compile(r"[^/]*\d[^/]*")
+
+
+class RequestTrace:
+    """The record of one request, which is the `number`th of its application. Create it in the handler's thread or
+    task, whose later effects then belong to the request.
+    """
+
+    def __init__(self, timeline: Timeline, process: Process, number: int, request: Request, version: str) -> None:
+        server = process.name.partition("[")[0]
+        key = RequestKey(f"{request.method} {_ID_SEGMENT.sub('*', request.path)}", _content_of(request))
+        name = f"{request.method} {request.path}"
+        self.execution = Execution(
+            (server, number), server, number, process.name, server, version, name, process.kernel.now, request=key
+        )
+        self._timeline = timeline
+        message = Message(Header(JobId(Peer(server), 0, 0), (), 0), number, 1, request.body, "", {})
+        INHERITED.set(Origin(message, None))
+        if not timeline.is_full:
+            timeline.begin(self.execution, process, message)
+
+    def run(self, handle: Callable[[], str]) -> None:
+        """Call `handle`, which returns a summary of its response, between the request's first and last step."""
+        report_blocking(START, "starts")
+        try:
+            summary = handle()
+        except Exception as error:  # recorded, and raised again
+            report_blocking(RETURN, self._raised(error))
+            raise
+        report_blocking(RETURN, self._returned(summary))
+
+    async def arun(self, handle: Callable[[], Coroutine[Any, Any, str]]) -> None:
+        """The async form of `run`, which also records the awaits."""
+        await report(START, "starts")
+        try:
+            summary = await with_await_steps(self.execution, handle())
+        except Exception as error:  # recorded, and raised again
+            await report(RETURN, self._raised(error))
+            raise
+        await report(RETURN, self._returned(summary))
+
+    def _returned(self, summary: str) -> str:
+        self._timeline.end(self.execution, "returned", summary)
+        return f"responds {summary}"
+
+    def _raised(self, error: Exception) -> str:
+        text = record_error(self.execution, error)
+        self._timeline.end(self.execution, "raised", text)
+        return f"raises {text}"
+
+
+def _content_of(request: Request) -> int:
+    return hash((request.query, request.body, *request.headers))
+
+
+async def with_await_steps(execution: Execution, running: Coroutine[Any, Any, Any]) -> Any:
+    """Await a coroutine, and record a step each time that it resumes from an `await` in the user's code."""
+    return await _report_users_awaits(execution, running)
+
+
+@coroutine
+def _report_users_awaits(execution: Execution, running: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
+    error: BaseException | None = None
+    while True:
+        try:
+            future = running.send(None) if error is None else running.throw(error)
+        except StopIteration as stop:
+            return stop.value
+        line, error = _awaiting_line(running), None
+        is_in_effect = execution.open_effects > 0  # which is a step of its own
+        try:
+            yield future
+            if line is not None and not is_in_effect:
+                execution.line = line
+                yield from report(AWAIT, "resumes").__await__()
+        except GeneratorExit:
+            running.close()
+            raise
+        except BaseException as thrown:  # passed on to the coroutine
+            error = thrown
+
+
+def _awaiting_line(awaited: Any) -> SourceLine | None:
+    """Return the innermost line of the user's code in a chain of suspended coroutines and async generators."""
+    line = None
+    while awaited is not None and not isinstance(awaited, asyncio.Future):
+        frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)
+        if frame is None:  # `anext(generator)` has no attribute for its generator
+            awaited = next((item for item in gc.get_referents(awaited) if type(item) is AsyncGeneratorType), None)
+            continue
+        if is_user_file(frame.f_code.co_filename):
+            line = SourceLine(frame.f_code.co_filename, frame.f_lineno)
+        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)
+    return line

@@ -1,0 +1,107 @@
+"""Finds out whether a test calls `serve_web`, and with which application, by reading its code.
+
+`explore` decides which globals are shared before the test first runs, and the rules differ for such a test.
+"""
+
+from __future__ import annotations
+
+import ast
+import dis
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from palm.sim.user_code.user_files import has_users_class, is_user_file
+
+_METHOD = "serve_web"
+
+
+def calls_serve_web(test_code: Iterable[object]) -> bool:
+    """Return whether these functions and classes, or any of the user's that they name, mention `serve_web`."""
+    pending: list[Any] = list(test_code)
+    seen: set[int] = set()
+    for value in pending:
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
+        if kind is FunctionType:
+            pending += _closure_of(value)
+            if is_user_file(value.__code__.co_filename):
+                variables, attributes = _names_in(value.__code__)
+                if _METHOD in attributes:
+                    return True
+                pending += _named_by(value, variables, attributes)
+        elif kind in (MethodType, staticmethod, classmethod):
+            pending.append(value.__func__)
+        elif issubclass(kind, type):
+            pending += [*vars(value).values(), *value.__bases__] if _is_users_class(value) else []
+        elif has_users_class(value):
+            pending.append(kind)
+    return False
+
+
+def _closure_of(function: FunctionType) -> Iterator[object]:
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # it is empty
+            yield cell.cell_contents
+
+
+def _named_by(function: FunctionType, variables: set[str], attributes: set[str]) -> Iterator[object]:
+    for name in variables:
+        yield (value := function.__globals__.get(name))
+        if type(value) is ModuleType:
+            yield from map(vars(value).get, attributes)
+
+
+def _is_users_class(kind: type) -> bool:
+    return is_user_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<none>")
+
+
+@lru_cache(maxsize=4096)
+def _names_in(code: CodeType) -> tuple[set[str], set[str]]:
+    """Return the global variables that a function reads, and all names that it uses."""
+    variables = {step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_GLOBAL"}
+    names = set(code.co_names)
+    for nested in code.co_consts:
+        if isinstance(nested, CodeType):
+            variables |= _names_in(nested)[0]
+            names |= _names_in(nested)[1]
+    return variables, names
+
+
+def application_names(statements: Iterable[ast.stmt]) -> set[str]:
+    """Return the names of the applications that this code passes to `serve_web`, and of their fixtures and factories.
+
+    For `serve_web(app)` and a fixture `app` that returns `create_app(config)`, these are `app` and `create_app`.
+    """
+    nodes = [node for statement in statements for node in ast.walk(statement)]
+    sources: list[tuple[str, ast.expr | None]] = []
+    """The expressions that give each variable or function its value."""
+    for node in nodes:
+        match node:
+            case ast.Call(func=ast.Attribute(attr=name), args=args, keywords=keywords) if name == _METHOD:
+                arguments = [*args[:1], *(keyword.value for keyword in keywords if keyword.arg == "app")]
+                sources += [(_METHOD, argument) for argument in arguments]
+            case ast.Assign(targets=[target], value=value) | ast.AnnAssign(target=target, value=value):
+                sources.append((_head_of(target), value))
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                results = [inner for inner in ast.walk(node) if isinstance(inner, ast.Return | ast.Yield)]
+                sources += [(name, result.value) for result in results]
+    found = [_METHOD]
+    for wanted in found:
+        heads = {_head_of(expression) for name, expression in sources if name == wanted}
+        found += sorted(heads.difference(found, [""]))
+    return set(found[1:])
+
+
+def _head_of(expression: ast.expr | None) -> str:
+    match expression:
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return name
+        case ast.Call(func=inner) | ast.Await(value=inner):
+            return _head_of(inner)
+    return ""
