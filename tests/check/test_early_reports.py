@@ -1,8 +1,16 @@
 """Errors are printed as they are found, and a check that a signal ends still reports them."""
 
+import os
+import pty
 import signal
+import subprocess
+import sys
+from contextlib import suppress
 
 import pytest
+
+from palm.process.palm_command import environment
+from tests.support import forked
 
 SERVER = """
 import ctypes, os
@@ -58,3 +66,19 @@ def test_second_signal_stops_at_once_even_if_the_server_catches_everything(inter
     done = interrupt(number, 2)
     assert (done.returncode, done.stdout) == (128 + number, "")
     assert "error: race in take" in done.stderr
+
+
+@pytest.mark.parametrize(("stdout_is_terminal", "titles"), [(True, 2), (False, 1)])
+def test_terminal_shows_each_explanation_once(tmp_path, stdout_is_terminal, titles):
+    (tmp_path / "desk.py").write_text(SERVER)
+    command = [sys.executable, "-P", "-c", "import palm.testing, palm.cli.main; palm.cli.main.main()", "check"]
+    command += ["desk.py", "--call", "take", "{}", "--call", "take", "{}", "--replay", "0"]
+    screen, terminal = pty.openpty()
+    stdout = terminal if stdout_is_terminal else subprocess.DEVNULL
+    variables, shown = environment() | {"PYTHONHASHSEED": "0"}, b""
+    with forked.Popen(command, cwd=tmp_path, env=variables, stdout=stdout, stderr=terminal), suppress(OSError):
+        os.close(terminal)
+        while block := os.read(screen, 4096):  # raises once the command has closed the terminal
+            shown += block
+    os.close(screen)
+    assert (shown.count(b"error: race in take"), shown.count(b"Compared with the nearest")) == (titles, 1)

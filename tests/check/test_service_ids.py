@@ -66,3 +66,44 @@ def test_no_race_or_fault_makes_a_counted_id_an_error(kinds_found):
 def test_wrong_number_after_a_repeated_request_is_still_an_error(kinds_found, value):
     use = f"attempt = self.message.attempt; self.store.put('receipt', f'{value}'.encode())"
     assert kinds_found("number", use, CRASH) == {"lost effect"}
+
+
+INVOICES = """
+import itertools, uuid
+import flask, requests
+import palm
+
+def prepare(sim):
+    app, numbers = flask.Flask("books"), itertools.count(1)
+    app.post("/invoices")(lambda: {{"id": (lambda n: {new_id})(next(numbers))}})
+    sim.http("https://books.example", app)
+
+def new_invoice():
+    return str(requests.post("https://books.example/invoices").json()["id"]).encode()
+
+class Invoices(palm.RegisteredServer):
+    @palm.rpc
+    def issue(self) -> str:
+        if (id := self.store.get("invoice")) is None:
+            {keep}
+        return id.decode()
+"""
+KEEPS = {
+    "last": "self.store.put('invoice', id := new_invoice())",
+    "first": "self.store.put_if_absent('invoice', id := new_invoice())",
+    "agreed": "self.store.put_if_absent('invoice', new_invoice()); id = self.store.get('invoice')",
+}
+
+
+@pytest.mark.sample("last-number", "first-random")
+@pytest.mark.parametrize("ids", IDS)
+@pytest.mark.parametrize("keep", KEEPS)
+def test_race_is_an_error_if_callers_get_different_ids_even_if_repeats_are_accepted(check, tmp_path, ids, keep):
+    (tmp_path / "invoices.py").write_text(INVOICES.format(new_id=IDS[ids], keep=KEEPS[keep]))
+    accepted = ["--accept", "invoices.issue:http:books.example"]
+    race = ["--call", "issue", "{}", "--call", "issue", "{}", "--replay", "0"]
+    report = check("invoices.py", "--setup", "invoices:prepare", "--json", *accepted, *race).report
+    if keep == "agreed":
+        assert (report["errors"], report["questions"], report["accepted"]) == ([], [], accepted[1:])
+    else:
+        assert [error["kind"] for error in report["errors"]] == ["race"]

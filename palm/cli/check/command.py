@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from palm.cli.check.call_options import add_call_options, parse_calls
 from palm.cli.check.interruption import Interruption
+from palm.cli.check.only_option import add_only_option, recover_target
 from palm.cli.loading import program_of
 from palm.cli.options import add_json_option, seconds, whole_number
 from palm.cli.output import print_error, print_notice, print_text
@@ -36,7 +37,9 @@ BUDGET_S = 60
 
 def add_arguments(parser: CommandParser) -> None:
     add = parser.add_argument
-    add("target", metavar="SERVER", help="server.py, server.py:Class, module:Class or a module of Django tasks")
+    forms = "server.py, server.py:Class, module:Class or a module of Django tasks"
+    target = add("target", metavar="SERVER", help=forms)
+    add_only_option(parser, target)
     add_call_options(parser)
     add("--examples", type=Path, metavar="FILE", help="calls from `pytest --palm-save-calls`, used beside the others")
     add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
@@ -79,6 +82,7 @@ def _check(args: argparse.Namespace) -> int:
     from palm.testing.checker.saved.records import read_records
     from palm.testing.checker.trials import Trials
 
+    recover_target(args)
     folder, program = Path.cwd(), program_of(args.target, ())
     before, calls = parse_calls(args)
     plan = None if args.replay is None else Plan.parse(args.replay.removeprefix(ONE_INSTANCE))
@@ -100,6 +104,8 @@ def _check(args: argparse.Namespace) -> int:
         args.junit.unlink()  # or it would stand for a check that does not get as far as writing its own
 
     guard, terminal = Guard(), sys.stderr
+    # The report would repeat the explanation on the same screen, and one bug would look like two.
+    previews_only_titles = sys.stdout.isatty() and sys.stderr.isatty()
     sys.unraisablehook = lambda error: None  # the finalizers of killed instances, which would never run
     with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):
         with redirect_stderr(sys.stdout):
@@ -108,6 +114,8 @@ def _check(args: argparse.Namespace) -> int:
             refused_at_import = dict.fromkeys(guard.refusals)
             for call in (*before, *calls):
                 subject.require_function(call.function)
+            for function in args.only:
+                subject.require_function(function)
             began_s = process_time()
             choice = choose_calls(args.examples, records, subject, before) if args.examples and plan is None else None
             del records  # or every search for objects would visit them
@@ -116,11 +124,12 @@ def _check(args: argparse.Namespace) -> int:
             trials = Trials(subject, guard, budget_s, args.max_runs, spent_s=process_time() - began_s)
             interruption.listen(trials.end_budget)
             preview = check_report.Presentation(Report(), accepted_ids, args, folder, choice)
+            describe = check_report.title_of if previews_only_titles else preview.finding_as_text
             with _progress_bar(trials, terminal) as print_above_bar:
                 checker = Checker(trials, accepted_ids, only_required=args.only_required)
-                checker.on_error = lambda error: print_above_bar(preview.finding_as_text(error))
+                checker.on_error = lambda error: print_above_bar(describe(error))
                 if plan is None:
-                    report = checker.check(before, calls, choice.calls if choice else ())
+                    report = checker.check(before, calls, choice.calls if choice else (), only=args.only)
                 else:
                     report = checker.replay(Workload(before, calls, args.replay.startswith(ONE_INSTANCE)), plan)
 

@@ -24,6 +24,8 @@ MAX_SHOWN_FACTS = 6
 MAX_SHOWN_NOTES = 6
 MAX_FACT_CHARACTERS = 200
 WIDTH = 116
+LONG_CHECK_S = 600
+"""The estimated CPU time above which the report advises checking fewer functions."""
 
 _BOUND = "Checked means two concurrent calls, or one call with one fault. A bug that needs more may remain."
 _SAVE_HEADERS = "If the calls need headers, run pytest with --palm-save-headers too"
@@ -86,6 +88,8 @@ class Presentation:
                 f"About {_count(report.runs_left, 'required run')} did not fit. "
                 f"Try --budget {report.budget_needed_s}, or --only-required without a limit."
             )
+        if report.budget_needed_s > LONG_CHECK_S and len(report.checked) + len(report.not_checked) > 1:
+            lines.append("To save time, check one function at a time with --only FUNCTION.")
         if report.checked and not report.errors:
             lines.append(_BOUND)
         counts = [_count(len(report.errors), "error"), _count(len(self.questions), "question")]
@@ -95,7 +99,7 @@ class Presentation:
         return "\n".join([*lines, f"{', '.join(counts)}. Checked {len(report.checked)} of {total}.{ending}"])
 
     def finding_as_text(self, finding: Finding, *, shows_steps: bool = False) -> str:
-        return "\n".join([_title(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""])
+        return "\n".join([title_of(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""])
 
     def as_json(self) -> dict[str, Any]:
         report = self._report
@@ -121,7 +125,7 @@ class Presentation:
         folder.mkdir(parents=True, exist_ok=True)
         for name, finding in self._named():
             problem = "\n".join([*_calls(finding), *_difference(finding)])
-            page = failure_page(finding.explanation, _title(finding), problem, self._replay_command(finding))
+            page = failure_page(finding.explanation, title_of(finding), problem, self._replay_command(finding))
             (folder / f"{name}.html").write_text(page, encoding="utf-8", errors="replace")
 
     def write_tests(self, file: Path) -> None:
@@ -137,7 +141,11 @@ class Presentation:
     def write_junit(self, file: Path, server: str) -> None:
         """Write a test case for each function. It fails for the same reasons as the command."""
         suite = ElementTree.Element("testsuite", name="palm check", errors="0")
-        for function in [*self._report.checked, *self._report.not_checked]:
+        functions = [*self._report.checked, *self._report.not_checked]
+        for finding in self._findings:
+            if set(functions).isdisjoint(finding.workload.functions):  # `--only` names a task, and this enqueues it
+                functions += finding.workload.functions
+        for function in functions:
             case = ElementTree.SubElement(suite, "testcase", classname=server, name=function)
             for tag, parts in self._junit_parts(function).items():
                 element = ElementTree.SubElement(case, tag)
@@ -180,7 +188,7 @@ class Presentation:
         for finding in self._findings:
             if function in finding.workload.functions:
                 tag = "failure" if finding.verdict.is_error or self._args.strict else "system-out"
-                parts[tag].append("\n".join([_title(finding), *self._describe(finding, shows_steps=False)]))
+                parts[tag].append("\n".join([title_of(finding), *self._describe(finding, shows_steps=False)]))
         if reason := self._reasons.get(function):
             tag = "failure" if self._args.require_all or "failure" in parts else "skipped"
             parts[tag].append(f"not checked: {reason}")
@@ -191,13 +199,15 @@ class Presentation:
         arguments = call_arguments("--before", self._args.before)
         if self._args.examples:
             arguments += ["--examples", str(self._args.examples)]
+        for selected in self._args.only:
+            arguments += ["--only", selected]
         calls = [*self._args.call, self._report.examples[function]]
         arguments += call_arguments("--call", calls)
         return shlex.join(["palm", "check", *self._arguments, *arguments])
 
     def _named(self) -> Iterator[tuple[str, Finding]]:
         for number, finding in enumerate(self._findings, 1):
-            yield re.sub(r"\W+", "_", f"{number} {_title(finding).partition(': ')[2]}"), finding
+            yield re.sub(r"\W+", "_", f"{number} {title_of(finding).partition(': ')[2]}"), finding
 
     def _describe(self, finding: Finding, shows_steps: bool) -> list[str]:
         if shows_steps:
@@ -248,7 +258,7 @@ def _line_as_json(line: SourceLine) -> dict[str, Any]:
     return {"file": line.file, "line": line.line, "code": line.text}
 
 
-def _title(finding: Finding) -> str:
+def title_of(finding: Finding) -> str:
     if not finding.verdict.is_error:
         return f"question: {finding.verdict.kind} in {finding.id.replace(':', ', on ', 1)}"
     return f"error: {finding.verdict.kind} in {' and '.join(finding.workload.functions)}"

@@ -127,10 +127,16 @@ class Checker:
         self._planned: set[tuple[Workload, bool]] = set()
         gc.set_threshold(*GC_THRESHOLDS)
 
-    def check(self, before: Sequence[Call], examples: Sequence[Call], saved: Sequence[SavedCall] = ()) -> Report:
-        """Check all functions, with the example calls or else with generated ones, and with the saved calls."""
+    def check(
+        self,
+        before: Sequence[Call],
+        examples: Sequence[Call],
+        saved: Sequence[SavedCall] = (),
+        only: Collection[str] = (),
+    ) -> Report:
+        """Check the functions in `only`, or else all, with the example or generated calls, and with the saved calls."""
         trials, probing_runs = self._trials, 0
-        self._prober = prober = Prober(trials, Catalog(trials.subject, examples), tuple(before), saved)
+        self._prober = prober = Prober(trials, Catalog(trials.subject, examples, only), tuple(before), saved)
         with suppress(OutOfBudget):
             while self._queue or not prober.is_finished:
                 if prober.is_finished or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
@@ -143,7 +149,7 @@ class Checker:
             self._found.is_complete = True
         self._found.saved_failures = prober.saved_failures
         self._found.refusing_functions = prober.refusing_functions
-        return self.report(trials.subject.signatures)
+        return self.report(prober.catalog.selected)
 
     def replay(self, workload: Workload, plan: Plan) -> Report:
         """Repeat one run. If it passes, explore its workload, because a change may only have moved the bug."""
@@ -199,12 +205,7 @@ class Checker:
         return [turn for turn in self._queue if not turn.is_optional]
 
     def _callers_of(self, function: str) -> set[str]:
-        """Return the functions whose calls run this one: those that enqueue it, or else itself."""
-        enqueuing = self._prober.catalog.callers if self._prober else {}
-        found = [function]
-        for task in found:
-            found += sorted(enqueuing.get(task, set()).difference(found))
-        return set(found) - enqueuing.keys() or {function}
+        return self._prober.catalog.callers_of(function) if self._prober else {function}
 
     def _problem_of(self, function: str) -> str:
         """Return why a function is not checked, or else ""."""

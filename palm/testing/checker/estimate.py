@@ -39,14 +39,19 @@ class Estimate:
         if prober is None or prober.is_finished:
             return 0
         functions = prober.catalog.subject.signatures.keys() - prober.catalog.callers.keys()
-        runs = PROBES_PER_FUNCTION * (len(prober.states) * len(functions) + len(prober.saved_calls))
-        for function in functions:
+        probed = functions - prober.exhausted_functions()
+        runs = PROBES_PER_FUNCTION * (len(prober.states) * len(probed) + len(prober.saved_calls))
+        checked = prober.catalog.selected_with_callers()
+        for function in probed:
             paths = sum(case.rival is None for case in prober.catalog.cases_of(function))
             new_paths = max(1, CASES_PER_FUNCTION - paths) if prober.states else 0
             new_paths += sum(saved.call.function == function for saved in prober.saved_calls)
-            rivals = [function] * RACES_WITH_ITSELF + list(functions - {function})
-            races = sum(self._runs_of_race([function, rival]) for rival in rivals)
-            runs += new_paths * (self._runs_of_faults(function) + races)
+            if function in checked:
+                rivals = [function] * RACES_WITH_ITSELF + list(functions - {function})
+                runs += new_paths * self._runs_of_faults(function)
+            else:
+                rivals = list(functions & checked)
+            runs += new_paths * sum(self._runs_of_race([function, rival]) for rival in rivals)
         return runs
 
     def _runs_of_race(self, functions: Iterable[str]) -> int:

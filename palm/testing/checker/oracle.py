@@ -19,7 +19,13 @@ from palm.testing.checker.error_ids import error_id
 from palm.testing.checker.frameworks import own_lines, path_of
 from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
-from palm.testing.checker.service_ids import ServiceIds, find_service_ids, repeated_endpoints, without_service_ids
+from palm.testing.checker.service_ids import (
+    ServiceIds,
+    count_service_ids,
+    find_service_ids,
+    repeated_endpoints,
+    without_service_ids,
+)
 from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, SLOW_GAP_S, Answer, Script, Trial, Trials, is_task
 from palm.testing.explorer.injector import MILLISECONDS, Hang
@@ -324,6 +330,8 @@ class Oracle:
         verdict = self._compare(trial)
         if not _is_error(verdict) or not (ids := self._learn_service_ids(trial)):
             return verdict
+        if not has_fault(trial.run.plan) and self._disagrees_on_service_id(trial, ids):
+            return verdict
         self._service_ids = ids
         try:
             without_ids = self._compare(trial)
@@ -331,6 +339,15 @@ class Oracle:
             self._service_ids = {}
             self._update_outcomes(trial)
         return verdict if _is_error(without_ids) else without_ids
+
+    def _disagrees_on_service_id(self, trial: Trial, ids: ServiceIds) -> bool:
+        """Whether the callers and the stored data have more different ids than after any serial order.
+
+        It does not matter which of two requests has won a race, provided that everyone uses that request's id.
+        """
+        outcomes = [self._outcome(trial.facts), *self._outcomes]
+        actual, *serial = (count_service_ids(filter(_is_kept, outcome.facts), ids) for outcome in outcomes)
+        return actual > max(serial)
 
     def _learn_service_ids(self, trial: Trial) -> ServiceIds:
         endpoints = repeated_endpoints(trial.state, (plain.state for plain in self._plain))
@@ -363,7 +380,9 @@ class Oracle:
         if not gap.size:
             gap = self._difference(outcome.numbered, nearest.numbered)
         elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(trial, gap, nearest):
-            return Verdict(REPEATED, trial, gap)
+            if is_after_fault or _count_kept_ids(outcome) <= _count_kept_ids(nearest):
+                return Verdict(REPEATED, trial, gap)
+            gap = self._difference(outcome.numbered, nearest.numbered)
         new_errors = [
             f"{answer.error}: {answer.value}" for answer in trial.answers if answer.error and self._is_new(answer)
         ]
@@ -478,6 +497,16 @@ def _is_only_sent_twice(trial: Trial, gap: Difference, serial: Outcome) -> bool:
     is_only_redis = all(step.kind == "redis" for step in trial.effects)
     is_message = not is_only_redis and all(fact in serial.facts and fact.kind in _MESSAGE_KINDS for fact in gap.extra)
     return is_message and not gap.missing
+
+
+def _is_kept(fact: Fact) -> bool:
+    """Whether a fact is an answer or stored data, as opposed to a message that was sent."""
+    return fact.kind not in _MESSAGE_KINDS
+
+
+def _count_kept_ids(outcome: Outcome) -> int:
+    """Return how many different random or generated ids the answers and the stored data have."""
+    return sum(any(_is_kept(fact) for (fact, _), _ in places) for places in outcome.links.elements())
 
 
 def _has_failed_task(gap: Difference) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from palm.testing.checker.generated_ids import MARK
@@ -21,6 +21,7 @@ _WORD = re.compile(r"[\w-]{6,}(?:/\d+/\d+)?")
 _BINARY = re.compile(r"\\x|\\u00")
 _FRACTION = re.compile(r"-?\d+(\.\d+|(\.\d+)?e[+-]\d+)")
 """A measurement such as a duration. Its digits are no id, because their number varies too."""
+_Field = tuple[Fact, str]
 
 
 class Outcome(NamedTuple):
@@ -33,7 +34,7 @@ class Outcome(NamedTuple):
     """
 
     facts: Counter[Fact]
-    links: Counter[Hashable]
+    links: Counter[frozenset[tuple[_Field, int]]]
     numbered: Counter[Fact]
 
 
@@ -72,7 +73,7 @@ class Masks:
     def apply(self, facts: Iterable[Fact]) -> Outcome:
         pairs = sorted((self._masked(fact, None), fact) for fact in facts)
         pairs = [(masked, fact) for masked, fact in pairs if masked.target not in self._targets]
-        uses: dict[str, list[Hashable]] = defaultdict(list)
+        uses: dict[str, list[_Field]] = defaultdict(list)
         for masked, fact in pairs:
             for name, text in () if fact.expires else (("", fact.place), *fact.fields):
                 for word in filter(self._is_id, _words_in(text)):

@@ -48,6 +48,12 @@ def without_service_ids(facts: Counter[Fact], ids: ServiceIds) -> Counter[Fact]:
     return Counter(with_numbers_replaced(fact, mask) for fact in facts.elements()) if ids else facts
 
 
+def count_service_ids(facts: Iterable[Fact], ids: ServiceIds) -> int:
+    """Return how many different ids the facts hold."""
+    numbers = (pair for fact in facts for pair in numbers_in(fact))
+    return len({number for position, number in numbers if position in ids and number >= ids[position]})
+
+
 def _count_requests(state: list[Fact]) -> Counter[str]:
     return Counter(endpoint_of(fact.place) for fact in state if fact.kind == "http")
 

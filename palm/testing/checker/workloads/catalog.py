@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 
 from palm.errors import BadRequest
 from palm.testing.checker import arguments, keys
@@ -16,6 +16,7 @@ class Catalog:
     """The calls of one server that are known so far. It makes no runs itself.
 
     Attributes:
+        selected: The functions to check. The others only create states, and race with these.
         examples: The user's calls, which replace the generated ones of their functions.
         generated: The simplest call of each function that has no examples.
         cases: A call for each path through a function that has been found.
@@ -25,8 +26,9 @@ class Catalog:
             them.
     """
 
-    def __init__(self, subject: Subject, examples: Sequence[Call]) -> None:
+    def __init__(self, subject: Subject, examples: Sequence[Call], only: Collection[str] = ()) -> None:
         self.subject = subject
+        self.selected = [function for function in subject.signatures if function in only or not only]
         self.examples = examples
         self.generated: dict[str, Call] = {}
         self.cases: list[Case] = []
@@ -50,6 +52,17 @@ class Catalog:
 
     def cases_of(self, function: str) -> list[Case]:
         return [case for case in self.cases if case.function == function]
+
+    def callers_of(self, function: str) -> set[str]:
+        """Return the functions whose calls run this one: those that enqueue it, or else itself."""
+        found = [function]
+        for task in found:
+            found += sorted(self.callers.get(task, set()).difference(found))
+        return set(found) - self.callers.keys() or {function}
+
+    def selected_with_callers(self) -> set[str]:
+        """Return the selected functions, and those through which they are checked."""
+        return set(self.selected).union(*map(self.callers_of, self.selected))
 
     def idle_calls(self) -> list[Call]:
         """Return the generated calls of the functions that have not changed the state so far."""

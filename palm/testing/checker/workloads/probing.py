@@ -110,7 +110,7 @@ class Prober:
         for case in self._find_cases(state):
             if case.changes_state and depth < MAX_DEPTH:
                 self.states.append((*state, case.call))
-            if depth == 0:
+            if depth == 0 and case.function in self.catalog.selected_with_callers():
                 self._probe_limit(case)
         if depth == 1:
             self._add_state_with_second_key(state)
@@ -129,19 +129,33 @@ class Prober:
             return []
         catalog = self.catalog
         first_new = len(catalog.cases)
-        tried = self._try_calls(state, base)
+        skipped = self.exhausted_functions()
+        tried = self._try_calls(state, base, skipped)
         for function in catalog.generated:
-            if function not in catalog.callers:
+            if function not in catalog.callers and function not in skipped:
                 parents = self._cases_to_steer(function, catalog.cases[first_new:], tried)
                 Experiments(self._trials, catalog, base, self._runs_left[function]).steer(parents)
         return [case for case in catalog.cases[first_new:] if case.rival is None]
 
-    def _try_calls(self, state: State, base: Trial) -> list[Case]:
+    def exhausted_functions(self) -> set[str]:
+        """Return the functions that are not to be checked, and have already made all their writes.
+
+        They would create no new state, and trying each in every state would take most of the check's time.
+        """
+        working = {case.function for case in self.catalog.cases if not case.has_failed and not case.is_saved}
+        exhausted = set()
+        for function in working - self.catalog.selected_with_callers():
+            evidence = self._trials.evidence[function]
+            if not evidence.unreached and not evidence.idle_update:
+                exhausted.add(function)
+        return exhausted
+
+    def _try_calls(self, state: State, base: Trial, skipped: set[str]) -> list[Case]:
         catalog = self.catalog
         known = self._likely_arguments(base)
         tried = []
         for call in dict.fromkeys([*catalog.examples, *self._generated_calls(base, known)]):
-            if call.function in catalog.callers:
+            if call.function in catalog.callers or call.function in skipped:
                 continue
             if call not in catalog.examples and not catalog.is_valid(call):
                 continue

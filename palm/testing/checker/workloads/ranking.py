@@ -37,13 +37,25 @@ class Ranked(NamedTuple):
 def ranked_workloads(catalog: Catalog) -> Iterator[Ranked]:
     """Yield the workloads of all cases so far. Some may occur more than once."""
     cases_seen = Counter[tuple[str, bool]]()
+    checked = catalog.selected_with_callers()
     for case in sorted(catalog.cases, key=lambda case: not case.changes_state):
         was_rejected_at_once = case.trial.answers[0].error and not case.trial.effects
         if was_rejected_at_once or case.function in catalog.callers:
             continue
         group = case.function, case.is_saved
-        yield from _workloads_of(catalog, case, earlier_cases=cases_seen[group])
+        for item in _workloads_of(catalog, case, earlier_cases=cases_seen[group]):
+            if _concerns(item, checked):
+                yield item
         cases_seen[group] += 1
+
+
+def _concerns(item: Ranked, checked: set[str]) -> bool:
+    """Whether every error in a workload would involve a checked function.
+
+    Another function may take part in a race, but a fault or a second call of it would reveal its own bugs.
+    """
+    others = [call for call in item.workload.calls if call.function not in checked]
+    return not others or (len(others) == 1 and len(item.workload.calls) > 1 and not item.has_faults)
 
 
 def _workloads_of(catalog: Catalog, case: Case, earlier_cases: int) -> Iterator[Ranked]:
