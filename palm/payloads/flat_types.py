@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum
+from operator import countOf
 from types import NoneType, UnionType
 from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
@@ -49,7 +50,7 @@ _SCALARS = {
 _ZONE_MODULES = frozenset({"datetime", "zoneinfo", "pydantic_core._pydantic_core"})
 
 MAX_CHECKED_ITEMS = 32
-"""For a longer list, such as an embedding, the round trip in C is as fast as a check in Python."""
+"""For a longer list, the round trip in C is as fast as a check in Python. `is_vector` is faster than both."""
 
 _VALUE_BYTES = 48
 """More than a value without a length takes in JSON, with its punctuation."""
@@ -95,6 +96,15 @@ def flat_type(hint: Any) -> FlatType | None:
     if isinstance(member, type) and (_is_scalar(member) or _is_plain_enum(member)):
         return FlatType(hint, member, is_optional)
     return None
+
+
+def is_vector(value: Any) -> bool:
+    """Whether this is a long list of finite floats, such as an embedding, which would come back unchanged from JSON."""
+    if type(value) is not list or len(value) <= MAX_CHECKED_ITEMS or type(value[0]) is not float:
+        return False
+    if countOf(map(type, value), float) != len(value):
+        return False
+    return math.isfinite(sum(value))  # any NaN or infinity reaches the sum
 
 
 def flat_fields(hints: Mapping[str, Any]) -> Fields:
@@ -185,6 +195,9 @@ def _check_of(field: FlatType, variable: str, max_chars: int | None, scope: dict
         if max_chars is not None:
             conditions.append(scalar.is_writable.format(variable, max_chars=max_chars))
     check = " and ".join(filter(None, conditions))
+    if field.item and field.item.cls is float and max_chars is None:
+        scope["is_vector"] = is_vector
+        check += f" or is_vector({variable})"
     if field.cls is float:  # as in `max(0, price)`; a float holds such an integer exactly
         check += f" or type({variable}) is int and {variable}.bit_length() <= 53"
     return f"({check} or {variable} is None)" if field.is_optional else f"({check})"

@@ -21,7 +21,7 @@ import msgspec
 import msgspec.inspect
 
 from palm.payloads import marks
-from palm.payloads.flat_types import compile_checks, dataclass_fields, flat_type
+from palm.payloads.flat_types import compile_checks, dataclass_fields, flat_type, is_vector
 from palm.payloads.json_times import NEEDS_TRUNCATION, truncate_times
 from palm.payloads.numpy_codec import holds_array
 from palm.payloads.pydantic.codec import is_model, model_encoder, wants_pydantic
@@ -125,7 +125,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
             return decode
         return read
 
-    fastest_encode = _flat_encoder(hint, encode) or encode
+    fastest_encode = _flat_encoder(hint, encode) or _vector_encoder(hint, encode) or encode
     if has_times or has_bytes or classes_with_defaults:
         return ValueCodec(name, decode, fastest_encode, decoder_for)
     return ValueCodec(name, decode_plainly, fastest_encode, decoder_for)
@@ -159,6 +159,18 @@ def _flat_encoder(hint: Any, encode_any: Callable[[Any], bytes]) -> Callable[[An
     row_class = msgspec.defstruct("Row", list(flat_fields), gc=False)
     scope = {"hint": hint, "write": _write_plain, "encode_any": encode_any, "Row": row_class}
     encode: Callable[[Any], bytes] = compile_checks(_FLAT_ENCODER, flat_fields, scope)
+    return encode
+
+
+def _vector_encoder(hint: Any, encode_any: Callable[[Any], bytes]) -> Callable[[Any], bytes] | None:
+    """Return a fast encoder for a list of floats, which take longer to parse again than to write."""
+    flat = flat_type(hint)
+    if flat is None or flat.item is None or flat.item.cls is not float:
+        return None
+
+    def encode(value: Any) -> bytes:
+        return _write_plain(value) if is_vector(value) else encode_any(value)
+
     return encode
 
 
@@ -196,7 +208,7 @@ def encode_marked(value: Any, role: Role = "argument") -> bytes:
     if type(value) is dict and _SCALARS.issuperset(map(type, value.values())) or type(value) is list:
         try:
             raw = _write_plain(value)
-            if _read_plain(raw) == value:
+            if is_vector(value) or _read_plain(raw) == value:
                 return raw
         except Exception:  # as in `json_codec`
             pass

@@ -2,22 +2,27 @@
 
 import enum
 import json
+import math
 from dataclasses import make_dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Literal
+from typing import Annotated, Literal
+from unittest.mock import patch
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
+import numpy
 import pydantic
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from palm.payloads.codecs import codec_of
-from palm.payloads.flat_types import compile_checks, dataclass_fields, flat_type
+from palm.payloads.codecs import JsonOrBytes, codec_of
+from palm.payloads.flat_types import MAX_CHECKED_ITEMS, compile_checks, dataclass_fields, flat_type, is_vector
 from palm.payloads.pydantic.codec import _Codec
 from palm.runtime.user_code.declarations.rpc import Parameters
+from tests.support.rare_states import reach
 
 Size = enum.Enum("Size", {"SMALL": "s", "LARGE": "l"})
 ZONES = st.sampled_from([None, ZoneInfo("Europe/Paris"), *(timezone(timedelta(seconds=s)) for s in (0, 30, -3600))])
@@ -96,6 +101,62 @@ def test_arguments_are_decoded_at_once_in_the_order_of_the_payload(case, names):
     for value in [*values, "2024-01-01T23:59:59.9999999"]:
         payload = json.dumps(dict.fromkeys(names, msgspec.to_builtins(value))).encode()
         assert outcome(flat.decode, payload) == outcome(general.decode, payload)
+
+
+class Score(float):
+    pass
+
+
+class Scores(list):
+    pass
+
+
+STRANGERS = [
+    *(math.nan, math.inf, -math.inf, 1.7e308, -0.0, 5e-324, 3, 2**53 + 1, 10**400, True, None, "1.5", b"1", [1.5]),
+    *(Decimal("1.5"), Score(1.5), numpy.float32(0.1), numpy.float64(0.1), numpy.float64("nan"), msgspec.Raw(b"1.5")),
+]
+VECTOR_HINTS = [
+    *(list[float], list[float] | None, list[float | None], list[int], list[str], tuple[float, ...], JsonOrBytes),
+    Annotated[list[float], msgspec.Meta(max_length=MAX_CHECKED_ITEMS + 2)],
+    list[Annotated[float, msgspec.Meta(ge=0)]],
+]
+
+
+@st.composite
+def vectors(draw):
+    """Generate a sequence of floats that is about as long as a vector, with at most two items of another kind."""
+    floats = draw(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1, max_size=5))
+    items = (floats * 40)[: MAX_CHECKED_ITEMS + draw(st.sampled_from([8, 1, 0]))]
+    for stranger in draw(st.lists(st.sampled_from(STRANGERS), max_size=2)):
+        items[draw(st.sampled_from([0, 7, -1]))] = stranger
+    return draw(st.sampled_from([list, list, list, tuple, Scores]))(items)
+
+
+def vector_outcomes(vector):
+    """Encode the vector with each hint: alone, in a dataclass and in a pydantic model."""
+    outcomes = [outcome(codec_of(hint, role="result").encode, vector) for hint in VECTOR_HINTS]
+    for hint in VECTOR_HINTS[:5]:
+        row = make_dataclass("Row", [("a", hint)])
+        outcomes.append(outcome(codec_of(row).encode, row(vector)))
+    model = pydantic.create_model("Row", a=(list[float], ...))
+    return [*outcomes, outcome(_Codec(model, "result").encode, model.model_construct(a=vector))]
+
+
+@pytest.mark.reaches("a vector", "a list that is not one")
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@given(vectors())
+@example([0.5] * 40 + [math.nan])
+@example([0.5] * 40 + [True])
+@example([0.5] * 40 + [math.inf, -math.inf])
+def test_vector_is_encoded_as_with_a_round_trip(vector):
+    reach("a vector" if is_vector(vector) else "a list that is not one")
+    with (
+        patch("palm.payloads.json_codec.is_vector", return_value=False),
+        patch("palm.payloads.flat_types.is_vector", return_value=False),
+    ):
+        expected = vector_outcomes(vector)
+
+    assert vector_outcomes(vector) == expected
 
 
 def test_enum_that_runs_code_for_unknown_values_is_not_flat():
