@@ -35,12 +35,13 @@ export class Retry extends Error {
   }
 }
 
-export function encodeFailure(thrown, { retries, retryOn = (error) => !isOwnAnswer(error) }, { revision }) {
+/** `isShared` says whether the function threw the error for a batch of several messages. */
+export function encodeFailure(thrown, { retries, retryOn = retryByDefault }, { revision }, isShared = false) {
   const failure = new Writer();
   const answer = Array.from(chainOfCauses(thrown)).find((link) => !(link instanceof AggregateError));
   if (isOwnAnswer(answer)) {
     try {
-      failure.raw(encodeAnswer(answer));
+      failure.raw(encodeAnswer(answer)).flag(11, isShared && retries && retryOn === retryByDefault);
       thrown = answer;
     } catch (invalid) {
       thrown = new TypeError(`invalid ${textOf(() => answer.name)}: ${textOf(() => invalid.message)}`, { cause: answer });
@@ -73,6 +74,10 @@ export function encodeFailure(thrown, { retries, retryOn = (error) => !isOwnAnsw
   }
   const stacks = Array.from(chainOfCauses(error), (link) => textOf(() => link.stack ?? ""));
   return failure.text(1, textOf(() => error.name)).text(2, text).text(3, stacks.join("\nCaused by: ")).data();
+}
+
+function retryByDefault(error) {
+  return !isOwnAnswer(error);
 }
 
 /** Encodes the fields of an application error. Its constructor cannot check them, because a subclass may set them later. */

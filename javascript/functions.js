@@ -42,14 +42,14 @@ export async function callFunction(definition, call) {
   const results = await invoke(definition, folds, inputs.filter(isValid), messages.filter(isValid));
   let next = 0;
   for (const input of inputs) {
-    const { value, thrown } = input instanceof BadPayload ? { thrown: [input] } : results[next++];
+    const { value, thrown, isShared } = input instanceof BadPayload ? { thrown: [input] } : results[next++];
     try {
       if (thrown) {
         throw thrown[0];
       }
       await writeResults(outcomes, value, folds ? "bytes" : definition.returns, call, !definition.batch);
     } catch (error) {
-      writeOutcome(outcomes, FAILED, encodeFailure(error, definition, call.worker.settings));
+      writeOutcome(outcomes, FAILED, encodeFailure(error, definition, call.worker.settings, isShared));
     }
   }
   return work.hasSeenRequest ? encodeStopped(messages) : outcomes.data();
@@ -72,7 +72,10 @@ function decodePayload(payload, takes) {
   }
 }
 
-/** Returns `{ value }` or `{ thrown: [error] }` for each input. The error is wrapped, because it may be undefined. */
+/**
+ * Returns `{ value }` or `{ thrown: [error] }` for each input. The error is wrapped, because it may be undefined. It has
+ * `isShared` if it was thrown for a batch of several messages.
+ */
 async function invoke(definition, folds, inputs, messages) {
   const run = definition.run ?? definition;
   const count = inputs.length; // the function may modify the array
@@ -89,7 +92,7 @@ async function invoke(definition, folds, inputs, messages) {
     }
     return Array.from(results, (value) => (value instanceof Error ? { thrown: [value] } : { value }));
   } catch (error) {
-    return Array(count).fill({ thrown: [error] });
+    return Array(count).fill({ thrown: [error], isShared: count > 1 });
   }
 }
 

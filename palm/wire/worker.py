@@ -352,6 +352,7 @@ def _decode_outcome(kind: int, payload: bytes) -> Outcome:
         failure.status,
         failure.details,
         tuple(failure.base),
+        failure.needs_rerun,
     )
 
 

@@ -228,6 +228,7 @@ class Threw(NamedTuple):
     """The status of an application error, or 0 for any other exception. Like `details`, it has not been checked."""
     details: str = ""
     bases: tuple[str, ...] = ()
+    needs_rerun: bool = False
 
 
 class Expired(NamedTuple):

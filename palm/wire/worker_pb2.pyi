@@ -357,7 +357,7 @@ class Results(_message.Message):
     def __init__(self, result: _Optional[_Iterable[bytes]] = ..., output: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("kind", "text", "traceback", "may_retry", "error", "wraps_error", "retry_delay_us", "status", "details", "base")
+    __slots__ = ("kind", "text", "traceback", "may_retry", "error", "wraps_error", "retry_delay_us", "status", "details", "base", "needs_rerun")
     KIND_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
@@ -368,6 +368,7 @@ class Failure(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     DETAILS_FIELD_NUMBER: _ClassVar[int]
     BASE_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_RERUN_FIELD_NUMBER: _ClassVar[int]
     kind: str
     text: str
     traceback: str
@@ -378,7 +379,8 @@ class Failure(_message.Message):
     status: int
     details: str
     base: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, kind: _Optional[str] = ..., text: _Optional[str] = ..., traceback: _Optional[str] = ..., may_retry: bool = ..., error: _Optional[bytes] = ..., wraps_error: bool = ..., retry_delay_us: _Optional[int] = ..., status: _Optional[int] = ..., details: _Optional[str] = ..., base: _Optional[_Iterable[str]] = ...) -> None: ...
+    needs_rerun: bool
+    def __init__(self, kind: _Optional[str] = ..., text: _Optional[str] = ..., traceback: _Optional[str] = ..., may_retry: bool = ..., error: _Optional[bytes] = ..., wraps_error: bool = ..., retry_delay_us: _Optional[int] = ..., status: _Optional[int] = ..., details: _Optional[str] = ..., base: _Optional[_Iterable[str]] = ..., needs_rerun: bool = ...) -> None: ...
 
 class Failed(_message.Message):
     __slots__ = ("why",)

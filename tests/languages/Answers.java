@@ -65,6 +65,14 @@ public class Answers {
         throw new IllegalStateException("bug", new NoSuchPosting("no", 404, null));
     }
 
+    @PalmFunction(batch = 4, retries = 1)
+    public List<String> refuses(List<String> requests) {
+        if (requests.contains("")) {
+            throw new NoSuchPosting("" + requests.size(), 404, null);
+        }
+        return requests;
+    }
+
     @PalmFunction(retries = 2, backoff = 0.001)
     public String byDefault(String request) {
         throw new NoSuchDraft("" + Message.current().tries(), 404, null);

@@ -41,6 +41,7 @@ if (route) {
     carried: () => Promise.any([Promise.reject(new NoSuchPosting("no"))]),
     wrapped: () => fail(new Error("bug", { cause: new NoSuchPosting("no") })),
     batched: { batch: 4, run: (payloads) => payloads.map((one) => (one.length ? one : new NoSuchPosting("no"))) },
+    refuses: { batch: 4, retries: 1, run: (payloads) => payloads.map((one) => (one.length ? one : fail(new NoSuchPosting(`${payloads.length}`)))) },
     byDefault: { retries: 2, backoffMs: 1, run: countTries },
     listed: { retries: 2, backoffMs: 1, retryOn: (error) => error instanceof NoSuchPosting, run: countTries },
     unlisted: { retries: 2, backoffMs: 1, retryOn: (error) => error instanceof WaitTimeout, run: countTries },

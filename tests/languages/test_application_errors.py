@@ -57,6 +57,8 @@ def check_answers(client: Client) -> None:
         assert (error.kind, error.status, error.definite, error.cause) == (*expected, True, None)
     first, error, last = client.map([b"a", b"", b"b"], "answers.batched", ordered=True, errors="yield")
     assert (first, error.status, last) == (b"a", 404, b"b")
+    outcomes = client.map([b"a", b"", b"b"] * 10, "answers.refuses", ordered=True, errors="yield")
+    assert [getattr(outcome, "text", outcome) for outcome in outcomes] == [b"a", "1", b"b"] * 10, "each has run alone"
     assert [failure_of(client, name).text for name in ("byDefault", "listed", "unlisted")] == ["1", "3", "1"]
     request = {"status": 401, "details": DETAILS}
     assert json.loads(client.call("answers.catches", request)) == ["NoSuchPosting", "no such article", 401, DETAILS]

@@ -32,7 +32,7 @@ from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.runtime.user_code.runner import Raised
+from palm.runtime.user_code.runner import Raised, Rerun
 from palm.wire import worker
 from palm.wire.worker_messages import (
     BAD_PAYLOAD,
@@ -307,6 +307,8 @@ class ExternalAdapter:
         invoke_id, batch = message
         attempt = batch.attempts[0] if batch.attempts else 1
         if isinstance(outcome, Threw):
+            if outcome.needs_rerun:
+                return Rerun()
             if outcome.kind == BAD_PAYLOAD:
                 return self._outcomes.exception_failure(
                     name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt

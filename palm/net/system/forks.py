@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 from palm.core.message import Failure
 from palm.net.threads.main_thread import flush
-from palm.runtime.user_code.runner import Raised
+from palm.runtime.user_code.runner import Raised, Rerun
 
 _GRPC_FORK_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 
@@ -80,6 +80,8 @@ def exit_with_outcome(outcome: Any) -> None:
     """Exit a forked child once the user's function has returned, so that only the parent continues to serve."""
     if isinstance(outcome, list):  # the outcomes of a batch call
         [outcome, *_] = outcome
+    if isinstance(outcome, Rerun):
+        flush_and_exit(1)
     if isinstance(outcome, Raised):
         outcome = outcome.failure
     flush_and_exit(_exit_code(outcome) if isinstance(outcome, Failure) else 0)

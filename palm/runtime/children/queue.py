@@ -8,6 +8,7 @@ message low. If a child process dies, only the message that it was running is su
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -20,14 +21,16 @@ from msgspec.structs import replace
 from palm.core.delivery.quarantine import is_poison, needs_isolation, suspect_room
 from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, metadata_for, select_messages
+from palm.core.node import NEVER_NS
 from palm.ports.child import ChildMessages, Notice
 from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation, LabelledInvocation, OwnInvocation
+from palm.runtime.user_code.queues.reruns import Reruns
 from palm.runtime.user_code.queues.retries import Retries
 from palm.runtime.user_code.results.outcomes import Lost
-from palm.runtime.user_code.runner import Raised
+from palm.runtime.user_code.runner import Raised, Rerun
 
 TARGET_BATCH_NS = 2_000_000
 """How long one batch of calls should keep a child process busy."""
@@ -41,6 +44,8 @@ isolation, in a child process of its own.
 
 MAX_OVERHEAD_NS = 60_000_000_000
 """The time limit of each step around a named task with a shorter timeout, such as calling a signal's receivers."""
+
+_NOT_FINAL = frozenset((Raised, Rerun))
 
 
 class Children(Protocol):
@@ -72,6 +77,8 @@ class MessageGroup(Struct, eq=False):
     """How many times the function has already run for these messages."""
     deaths: tuple[str, ...] = ()
     """A description of each child process that died while running these messages."""
+    is_rerun: bool = False
+    """Whether the messages have already run in a batch that raised. See `RunningMessage.is_rerun`."""
 
     def with_indices(self, indices: Sequence[int]) -> MessageGroup:
         return replace(self, indices=indices)
@@ -80,6 +87,8 @@ class MessageGroup(Struct, eq=False):
         """Copy these messages into a batch for a child process."""
         effect = self.invocation.effect
         batch = select_messages(effect.batch, self.indices)
+        if self.is_rerun and batch.header.is_claimed_task:
+            batch = replace(batch, header=dataclasses.replace(batch.header, start_by=NEVER_NS))
         remaining = None if effect.expires is None else effect.expires - now
         metadata = metadata_for(batch.metadata, batch.sequences)
         return ChildMessages(effect.invoke_id, replace(batch, remaining=remaining, tries=self.tries, metadata=metadata))
@@ -110,6 +119,8 @@ class ChildQueue:
         self._children = children
         self._queue: deque[MessageGroup] = deque()
         """The waiting messages, in the order in which they will run."""
+        self.reruns: Reruns[MessageGroup] = Reruns(context, name, options, self._report_if_unwanted, self.pump)
+        """The parts of failed batches, with one group for each message."""
         self._free_slots = options.concurrency or 1
         """The number of additional calls of this function that may start before its concurrency limit is reached. Never
         negative.
@@ -168,6 +179,7 @@ class ChildQueue:
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         """Remove cancelled and expired messages from the queue, and report their status."""
         self._queue = deque(group for group in map(self._without_unwanted, self._queue) if group.indices)
+        self.reruns.drop_unwanted()
 
     def requeue_first(self, groups: Sequence[MessageGroup]) -> None:
         """Put unfinished messages back at the front of the queue."""
@@ -177,7 +189,14 @@ class ChildQueue:
         """Send waiting messages to the child processes, up to the function's concurrency limit."""
         if self._queue and self._children.is_unable:
             self._reject_queued()
-            return
+        else:
+            self._start_queued()
+        # The queued messages go first, because the rate limit has already counted their call.
+        while self._free_slots and not self._queue and (groups := self.reruns.pop()):
+            self._free_slots -= 1
+            self._children.run(ChildBatch(self, groups))
+
+    def _start_queued(self) -> None:
         while self._queue and self._free_slots:
             if self.isolated >= MAX_ISOLATED_CALLS and needs_isolation(self._queue[0].deaths):
                 break
@@ -293,7 +312,7 @@ class ChildQueue:
 
     def _without_unwanted(self, group: MessageGroup) -> MessageGroup:
         invocation, indices = group.invocation, group.indices
-        if self.outcomes.has_passed(invocation.effect.batch.header.start_by):
+        if self.outcomes.has_passed(invocation.effect.batch.header.start_by) and not group.is_rerun:
             self.reporter.finish_soon(invocation, indices, [Status.CANCELLED] * len(indices))
             return group.with_indices(())
         if invocation.abandoned:
@@ -304,6 +323,9 @@ class ChildQueue:
             self.reporter.finish_soon(invocation, indices, [Status.EXPIRED] * len(indices))
             indices = ()
         return group.with_indices(indices)
+
+    def _report_if_unwanted(self, message: MessageGroup) -> bool:
+        return not self._without_unwanted(message).indices
 
 
 class ChildBatch:
@@ -402,20 +424,29 @@ class ChildBatch:
         queue.adjust_batch_size(calls, took_ns)
         if calls:
             queue.reporter.stats_of[self.options.label or queue.name].run_time_ns += took_ns * len(outcomes) // calls
+        reruns: list[MessageGroup] = []
         for group in self._pop_unfinished(len(outcomes)):
             end = first + len(group.indices)
-            self._report(group, outcomes[first:end])
+            reruns += self._report(group, outcomes[first:end])
             first = end
+        if reruns:
+            queue.reruns.add(reruns)
 
-    def _report(self, group: MessageGroup, outcomes: Sequence[Any]) -> None:
+    def _report(self, group: MessageGroup, outcomes: Sequence[Any]) -> list[MessageGroup]:
+        """Report the outcomes of a group, and return the messages that need a rerun instead."""
         indices = group.indices
-        if Raised in set(map(type, outcomes)):
+        reruns = []
+        if not _NOT_FINAL.isdisjoint(map(type, outcomes)):
             for index, outcome in zip(indices, outcomes, strict=True):
                 if type(outcome) is Raised:
                     self._queue.on_raised(group, index, outcome)
-            is_final = [type(outcome) is not Raised for outcome in outcomes]
+                elif type(outcome) is Rerun:
+                    reruns.append(replace(group, indices=[index], is_rerun=True))
+            is_final = [type(outcome) not in _NOT_FINAL for outcome in outcomes]
             indices, outcomes = list(compress(indices, is_final)), list(compress(outcomes, is_final))
-        self._queue.reporter.finish_soon(group.invocation, indices, outcomes)
+        if indices:
+            self._queue.reporter.finish_soon(group.invocation, indices, outcomes)
+        return reruns
 
     def _pop_unfinished(self, count: int) -> list[MessageGroup]:
         """Remove and return the first `count` unfinished messages."""

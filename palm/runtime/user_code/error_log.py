@@ -74,6 +74,13 @@ class ErrorLog:
         if (repeats_text := self._count((failure.function, failure.kind, "", True))) is not None:
             LOG.warning("%s; its caller gets JobCancelled%s", failure.text, repeats_text)
 
+    def log_bisection(self, server: str, function: str, error: BaseException, size: int) -> None:
+        """Log that a batch is halved. If it was only too large, no message fails, and this is the only sign of it."""
+        kind = type(error).__name__
+        if (repeats_text := self._count((function, kind, "bisect", True))) is not None:
+            text = "%s.%s raised %s for a batch of %d, which runs again in halves%s"
+            LOG.info(text, server, function, kind, size, repeats_text)
+
     def _log_answer(self, failure: Failure) -> None:
         if not LOG.isEnabledFor(logging.DEBUG):
             return

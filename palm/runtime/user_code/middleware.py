@@ -172,6 +172,17 @@ class TimedOut(TimeoutError):
     """Raised in middleware when the function has returned after its timeout."""
 
 
+class FailedBatch(list[Any]):
+    """The items of a batch whose function has raised inside middleware, which has then seen each message's error.
+
+    `positions` are those of the messages that the function was called with. Middleware has rejected the others.
+    """
+
+    def __init__(self, items: list[Any], positions: Collection[int]) -> None:
+        super().__init__(items)
+        self.positions = positions
+
+
 class _Invocation(Protocol):
     """The part of `Invocation` that checks a message's results."""
 
@@ -299,6 +310,7 @@ class _Chain:
                 outcomes += outcomes[-1:] * (len(works) - len(outcomes))
                 break
         admitted = [index for index, error in enumerate(outcomes) if error is None]
+        has_raised = False
         try:
             raise_if(
                 next((error for error in outcomes if error is not None and not isinstance(error, Exception)), None)
@@ -312,7 +324,7 @@ class _Chain:
                     results = await results if awaits else results
             check_batch(results, len(admitted))
         except BaseException as error:  # becomes the outcome of each message
-            results = [error] * len(admitted)
+            results, has_raised = [error] * len(admitted), True
         for index, result in zip(admitted, results, strict=True):
             try:
                 raise_if(result if isinstance(result, BaseException) else None)
@@ -322,7 +334,7 @@ class _Chain:
             else:
                 if (raised := await scopes[index].leave(None)) is not None:
                     outcomes[index] = raised
-        return outcomes
+        return FailedBatch(outcomes, set(admitted)) if has_raised else outcomes
 
 
 def check_batch(results: object, count: int) -> None:

@@ -57,6 +57,10 @@ class CallContext:
     warn: Callable[[str], None]
     in_order: bool
     """Whether this server must run each job's messages in the order in which they were sent."""
+    use_rate: Callable[[str], int | None]
+    """Counts one more call of a function against its rate limit, and returns None. If the limit allows no call now, it
+    counts nothing, and returns the time at which to ask again.
+    """
 
     def time_limit(self, effect: Invoke) -> int | None:
         """Return how long (ns) a coroutine may run for these messages, or None if there is no limit.

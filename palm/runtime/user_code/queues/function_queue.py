@@ -22,8 +22,9 @@ from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.queues.overdue import CANCELLATION_NS, OverdueCalls
+from palm.runtime.user_code.queues.reruns import Reruns
 from palm.runtime.user_code.queues.retries import Retries
-from palm.runtime.user_code.runner import Raised, Runner, RunningMessage
+from palm.runtime.user_code.runner import Raised, Rerun, Runner, RunningMessage
 
 UNLIMITED = 1 << 62
 
@@ -89,6 +90,7 @@ class FunctionQueue:
             delay_ns=CANCELLATION_NS if runner.awaits else 0,
         )
         self._waiting: deque[RunningMessage] = deque()
+        self._reruns: Reruns[RunningMessage] = Reruns(context, name, options, self._report_if_unwanted, self._dispatch)
         self._submitted: deque[deque[_Call]] = deque()
         """The calls that were submitted to the executor and have not returned. The executor runs these calls one after
         another.
@@ -124,6 +126,7 @@ class FunctionQueue:
                 cancelled += call.items
         for item in cancelled:
             self._report(item, Status.CANCELLED)
+        self._reruns.drop_unwanted()
         affected = (
             call for call in self._coroutines if any(item.is_abandoned or item.is_requested for item in call.items)
         )
@@ -151,8 +154,15 @@ class FunctionQueue:
                         calls.append(_Call(items))
                 if calls:
                     self._start(calls)
+            if self._reruns.parts:
+                self._start_reruns()
         finally:
             self._is_dispatching = False
+
+    def _start_reruns(self) -> None:
+        # The waiting messages go first, because the rate limit has already counted their call.
+        while self._running < self._max_calls and not self._waiting and (items := self._reruns.pop()):
+            self._start([_Call(items)])
 
     def _dispatch_soon(self) -> None:
         def dispatch() -> None:
@@ -173,11 +183,15 @@ class FunctionQueue:
             if items and (items[0].tries > 1 or self._waiting[0].tries > 1):
                 break  # a message that may have failed a whole batch is retried alone
             item = self._waiting.popleft()
-            if (status := self._runner.skip_status(item.invocation, item.index)) is None:
+            if not self._report_if_unwanted(item):
                 items.append(item)
-            else:
-                self._report(item, status)
         return items
+
+    def _report_if_unwanted(self, item: RunningMessage) -> bool:
+        status = self._runner.batch_skip_status(item)
+        if status is not None:
+            self._report(item, status)
+        return status is not None
 
     def _start(self, calls: list[_Call]) -> None:
         executor = self._context.executor
@@ -272,9 +286,16 @@ class FunctionQueue:
                     self._report_timeouts(call)
             elif not call.is_reported:
                 call.is_reported = True
+                reruns = []
                 for index, item in enumerate(call.items):
                     self._stats.run_time_ns += call.run_time_ns
-                    self._report_return(item, outcomes[index])
+                    if type(outcomes[index]) is Rerun:
+                        item.is_rerun = True
+                        reruns.append(item)
+                    else:
+                        self._report_return(item, outcomes[index])
+                if reruns:
+                    self._reruns.add(reruns)
         self._dispatch()
 
     def _report_return(self, item: RunningMessage, outcome: Any) -> None:

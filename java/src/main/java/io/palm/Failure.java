@@ -26,7 +26,8 @@ final class Failure {
 
     private Failure() {}
 
-    static byte[] encode(Throwable thrown, PalmFunction options) {
+    /** {@code isShared} says whether the function threw the exception for a batch of several messages. */
+    static byte[] encode(Throwable thrown, PalmFunction options, boolean isShared) {
         Throwable carried = chainOfCauses(thrown).stream().filter(link -> !isCarrier(link)).findFirst().orElse(thrown);
         Throwable error = carried instanceof ApplicationError ? carried : thrown;
         StringWriter trace = new StringWriter();
@@ -47,6 +48,8 @@ final class Failure {
         } else if (error instanceof ApplicationError answer) {
             kind = answer.handler.kind;
             writeAnswer(failure, answer);
+            boolean hasDefaultRetries = options.retries() > 0 && Arrays.equals(options.retryOn(), new Class<?>[] {Exception.class});
+            failure.flag(11, isShared && hasDefaultRetries);
         }
 
         boolean isWrapped = false;

@@ -92,14 +92,20 @@ final class Function {
             }
             throw new IllegalStateException(name + " did not return a list with a result for each of " + size + " payloads");
         } catch (ReflectiveOperationException | RuntimeException error) {
-            return Collections.nCopies(size, error instanceof InvocationTargetException ? error.getCause() : error);
+            Throwable thrown = error instanceof InvocationTargetException ? error.getCause() : error;
+            return Collections.nCopies(size, size > 1 ? new SharedError(thrown) : thrown);
         }
     }
+
+    /** An exception that was thrown for a whole batch, and may concern only one of its messages. */
+    private record SharedError(Throwable thrown) {}
 
     /** Writes the outcome of one message in a batch. */
     private void writeBatchItem(Writer outcomes, Object result) {
         try {
-            if (result instanceof Throwable error) {
+            if (result instanceof SharedError shared) {
+                writeOutcome(outcomes, FAILED, Failure.encode(shared.thrown(), options, true));
+            } else if (result instanceof Throwable error) {
                 writeFailure(outcomes, error);
             } else {
                 writeResult(outcomes, result);
@@ -133,7 +139,7 @@ final class Function {
     }
 
     private void writeFailure(Writer outcomes, Throwable error) {
-        writeOutcome(outcomes, FAILED, Failure.encode(error, options));
+        writeOutcome(outcomes, FAILED, Failure.encode(error, options, false));
     }
 
     static void writeOutcome(Writer outcomes, int kind, byte[] payload) {
