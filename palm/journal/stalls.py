@@ -17,31 +17,13 @@ from typing import ContextManager, Iterable, Iterator, NamedTuple, Protocol, Seq
 from zlib import crc32
 
 from palm.errors import JournalError
+from palm.journal import stall_queries as queries
 from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, Transaction
 
 MAX_SILENCE_S = 10.0
 """The same as the idle timeout of a transaction."""
 
 POLL_INTERVAL_S = 0.25
-
-_SESSIONS = "pg_stat_activity AS session JOIN pg_locks USING (pid) WHERE datname = current_database()"
-_IS_LABEL = "locktype = 'advisory' AND objsubid = 2 AND mode = 'ShareLock'"
-_IS_HIDDEN = "session.state IS NULL"  # from a role that lacks the privileges of the session's login role
-_IS_OF_THIS_JOURNAL = (  # labels are global to a database, but each of its schemas can have a journal
-    "pid NOT IN (SELECT pid FROM pg_locks JOIN pg_class ON oid = relation WHERE pid IS NOT NULL "
-    "AND relname IN ('palm_jobs', 'palm_tasks') AND NOT pg_table_is_visible(oid))"
-)
-# A COPY looks silent even while its rows arrive, and PALM sends none.
-_IS_IN_REQUEST = "session.state = 'active' AND wait_event = 'ClientRead' AND query !~* '^[[:space:]]*copy'"
-_SILENCE_S = f"CASE WHEN {_IS_IN_REQUEST} THEN CAST(extract(epoch FROM now() - state_change) AS FLOAT) END"
-"""How long a session has waited for the rest of a request, or NULL. Each statement renews `state_change`."""
-
-_SET_LABEL = "SELECT pg_try_advisory_xact_lock_shared(?, ?)"
-# The timeout must not outlast this statement: a user's trigger could catch its error, and skip or reject a row.
-_SET_EXCLUSIVE_LABEL = (
-    "SELECT set_config('lock_timeout', ?, true), pg_advisory_xact_lock(?, ?), pg_try_advisory_xact_lock_shared(?, ?), "
-    "set_config('lock_timeout', original, true) FROM current_setting('lock_timeout') AS original"
-)
 
 log = logging.getLogger("palm.journal")
 
@@ -68,37 +50,23 @@ class Label(NamedTuple):
 
 def job_label(namespace: str, name: str) -> Label:
     keys = _key("job", namespace), _key("job", name)
-    # Releases up to 0.9.0 set no label. A row's `xmax` is the transaction that is updating it. But it can also be one
-    # that only references the row, or the id of a group of transactions. The table's lock rules those out.
-    updates_job = (
-        f"({_IS_IN_REQUEST} OR {_IS_HIDDEN}) AND mode = 'RowExclusiveLock' AND EXISTS (SELECT 1 FROM palm_jobs AS job "
-        "WHERE namespace = ? AND name = ? AND job.xmax = backend_xid AND job.tableoid = relation)"
-    )
-    # A URL can give their sessions another name, but they always have one, and read the job before they commit.
-    is_palms = (
-        "application_name = 'palm' OR application_name <> '' "
-        "AND (pid, relation) IN (SELECT pid, relation FROM pg_locks WHERE mode = 'AccessShareLock')"
-    )
-    unlabelled = _search(updates_job, [namespace, name], may_end=is_palms)
-    return Label(keys, f"the job {name!r}", [_search(f"{_has_label(keys)} AND {_IS_OF_THIS_JOURNAL}"), unlabelled])
+    labelled: Statement = queries.LABELLED_JOB_WRITERS.format(*keys), ()
+    unlabelled: Statement = queries.UNLABELLED_JOB_WRITERS, [namespace, name]
+    return Label(keys, f"the job {name!r}", [labelled, unlabelled])
 
 
 def table_label(job_token: str, table: str) -> Label:
     keys = _key("table", table), _key("job", job_token)  # jobs of other journals can have the same name
-    # A writer without this label may be an owner with release 0.9.0, but also another job, so it is only reported.
-    writes_table = (
-        f"{_IS_IN_REQUEST} AND application_name = current_setting('application_name') AND mode = 'RowExclusiveLock' "
-        "AND relation IN (SELECT oid FROM pg_class WHERE relname = ?)"
-    )
-    unlabelled = _search(writes_table, [table.split(".", 1)[-1]], may_end="false")
-    return Label(keys, f"the table {table!r}", [_search(_has_label(keys)), unlabelled])
+    name_without_schema = table.split(".", 1)[-1]
+    labelled: Statement = queries.LABELLED_TABLE_WRITERS.format(*keys), ()
+    unlabelled: Statement = queries.UNLABELLED_TABLE_WRITERS, [name_without_schema]
+    return Label(keys, f"the table {table!r}", [labelled, unlabelled])
 
 
 def dispatcher_label(namespace: str, dispatcher: str) -> Label:
     keys = _key("dispatcher", namespace), _key("dispatcher", dispatcher)  # the same as in release 0.9.0
-    # Heartbeats need not wait for an idle session, which the server's timeout ends.
-    may_stall = f"{_has_label(keys)} AND (session.state = 'active' OR {_IS_HIDDEN})"
-    return Label(keys, "this worker's tasks", [_search(may_stall)])
+    labelled: Statement = queries.DISPATCHER_WRITERS.format(*keys), ()
+    return Label(keys, "this worker's tasks", [labelled])
 
 
 class LabelledWriter:
@@ -128,9 +96,9 @@ class LabelledWriter:
         try:
             with self._database.transaction() as tx:
                 if self._uses_labels and exclusive and not is_retry:
-                    tx.defer(_SET_EXCLUSIVE_LABEL, [f"{MAX_SILENCE_S:g}s", *keys, *keys])
+                    tx.defer(queries.SET_EXCLUSIVE_LABEL, [f"{MAX_SILENCE_S:g}s", *keys, *keys])
                 elif self._uses_labels:
-                    tx.defer(_SET_LABEL, keys)
+                    tx.defer(queries.SET_LABEL, keys)
                 yield tx
         except JournalError as error:
             if error.reason == "unavailable":
@@ -168,25 +136,21 @@ class DeadDispatchers:
         self._last_suspects: set[str] = set()
 
     def suspects_query(self) -> Statement:
-        """Return a query for the writers that may be stalled. Unlike `pg_locks`, it is cheap enough for a heartbeat."""
-        sql = (
-            f"SELECT CAST(backend_xid AS TEXT), {_IS_HIDDEN} FROM pg_stat_activity AS session WHERE datname = "
-            f"current_database() AND backend_xid IS NOT NULL AND ({_SILENCE_S} > ? OR {_IS_HIDDEN})"
-        )
-        return sql, [MAX_SILENCE_S]
+        """Return a query for the writers that may be stalled. It is cheap enough for a heartbeat."""
+        return queries.SUSPECTS, [MAX_SILENCE_S]
 
     def check(self, suspects: Sequence[Row], alive: Iterable[str]) -> None:
         """Act on the rows of `suspects_query`. The dispatchers that are `alive` may only have a slow link."""
-        earlier, self._last_suspects = self._last_suspects, {xid for xid, _ in suspects}
+        earlier = self._last_suspects
+        self._last_suspects = {xid for xid, _ in suspects}
+        # Every hidden writer is a suspect, so it counts only if its transaction has lasted since the previous check.
         if any(not is_hidden or xid in earlier for xid, is_hidden in suspects):
-            is_dead = "CAST(classid AS BIGINT) = ? AND CAST(objid AS BIGINT) <> ALL(CAST(? AS BIGINT[]))"
             alive_keys = [_key("dispatcher", dispatcher) for dispatcher in alive]
-            condition = f"{_IS_LABEL} AND {is_dead} AND {_IS_OF_THIS_JOURNAL}"
-            self._watch.check([_search(condition, [self._namespace_key, alive_keys])])
+            self._watch.check([(queries.DEAD_DISPATCHER_WRITERS, [self._namespace_key, alive_keys])])
 
 
 class _Session(NamedTuple):
-    """A row of `_search`. `transaction` is PostgreSQL's virtual transaction id, such as "3/17"."""
+    """A row of a search for sessions. `transaction` is PostgreSQL's virtual transaction id, such as "3/17"."""
 
     pid: int
     transaction: str
@@ -194,6 +158,7 @@ class _Session(NamedTuple):
     may_end: bool
     is_hidden: bool
     silence_s: float | None
+    """How long the session has waited for the rest of a request, or None if it is not waiting or is hidden."""
 
     @property
     def may_be_in_request(self) -> bool:
@@ -225,7 +190,7 @@ class _Watch:
 
     def _find(self, searches: Sequence[Statement]) -> dict[str, _Session]:
         key = _key("probe", "")
-        probe = f"{_SET_LABEL}, pg_advisory_xact_lock(?, pg_backend_pid())", [key, 0, key]
+        probe = queries.PROBE_LOCKS, [key, 0, key]
         try:
             with self._database.transaction() as tx:  # not `read`, which fails if a pooler sends it to a standby
                 _, *results = tx.commit_batch([probe, *searches])
@@ -260,10 +225,9 @@ class _Watch:
     def _end(self, session: _Session) -> bool:
         # Pgpool-II takes a terminated session for a shutdown of the server and starts a failover, unless it has seen
         # the id as a constant in a simple query. So this needs a read-only transaction, which buffers no BEGIN, and no
-        # parameters. The conditions are checked again, because a pooler may have given the session to someone else.
-        statement = (
-            f"SELECT pg_terminate_backend({session.pid:d}) FROM {_SESSIONS} AND pid = {session.pid:d} "
-            f"AND virtualxid = '{session.transaction}' AND granted AND {_SILENCE_S} > {MAX_SILENCE_S}"
+        # parameters.
+        statement = queries.END_STALLED_SESSION.format(
+            pid=session.pid, transaction=session.transaction, max_silence_s=MAX_SILENCE_S
         )
         try:
             with self._database.transaction(read_only=True) as tx:
@@ -286,15 +250,6 @@ class _Watch:
             "frozen or gone, run SELECT pg_terminate_backend(%d)",
             *(self._subject, session.pid, session.role, self._database.url, reason, session.pid),
         )
-
-
-def _search(condition: str, parameters: Sequence[object] = (), may_end: str = "true") -> Statement:
-    columns = f"pid, virtualtransaction, usename, {may_end}, {_IS_HIDDEN}, {_SILENCE_S}"
-    return f"SELECT {columns} FROM {_SESSIONS} AND {condition}", parameters
-
-
-def _has_label(keys: tuple[int, int]) -> str:
-    return f"{_IS_LABEL} AND classid = {keys[0]:d} AND objid = {keys[1]:d}"
 
 
 def _key(kind: str, name: str) -> int:
