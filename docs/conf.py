@@ -83,9 +83,11 @@ def _add_section_search(app: Any, name: str, *_: Any) -> None:
 
 
 def _sections_of(app: Any, page: str) -> Iterator[dict[str, str]]:
-    """Yield each section that has text of its own, without its subsections."""
+    """Yield each section with its own text. One that has only subsections gets their headings as its text."""
     for section in app.env.get_doctree(page).findall(lambda node: node.tagname == "section"):
         heading, *paragraphs = (child.astext() for child in section.children if child.tagname != "section")
+        if not paragraphs:
+            paragraphs = [child[0].astext() for child in section.children if child.tagname == "section"]
         if paragraphs:
             yield {
                 "page": page,

@@ -4,13 +4,13 @@ called.
 
 from __future__ import annotations
 
-from typing import Sequence
+from typing import Callable, Sequence
 
 from palm.net.system.working_directory import working_directory
 from palm.runtime.user_code.loading.script import current_interceptor
 
 
-def run_server(server: type[object], name: str | None = None, functions: Sequence[str] | None = None) -> None:
+def run_server(server: Callable[[], object], name: str | None = None, functions: Sequence[str] | None = None) -> None:
     """Run a server until it is shut down. Call this function on the last line of a server script.
 
     Start the script with `palm run server.py` or `python server.py run`. Options come from the command line. The
@@ -27,8 +27,9 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
             run_server(Text, "text", ["upper"])
 
     To pass arguments to the class, give a factory, as in `run_server(lambda: Guests(os.environ["TABLE"]), "guests")`.
-    `palm run` runs a file's `if __name__ == "__main__"` block only if the file uses `run_server`, and never for the
-    form `module:Class`.
+
+    `palm run server.py` runs the file's `if __name__ == "__main__"` block. `palm run server.py:Class` skips it, unless
+    the file uses `run_server` or the block defines the class. `palm run module:Class` never runs it.
     """
     handler = current_interceptor()
     if handler is not None:

@@ -126,6 +126,8 @@ def _usage(command: str, parser: argparse.ArgumentParser) -> str:
 def _value(action: argparse.Action) -> str:
     """Return the placeholder of an argument's value, such as `FILE` or `[ID ...]`."""
     name = str(action.metavar or action.dest).upper() if not action.option_strings else action.metavar
+    if isinstance(action.metavar, tuple):  # an option with several values
+        name = " ".join(action.metavar)
     if action.choices:
         name = "{" + ",".join(action.choices) + "}"
     forms: dict[object, str] = {0: "", "?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
