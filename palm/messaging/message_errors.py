@@ -6,7 +6,7 @@ from typing import Any, Mapping, Sequence
 
 from palm import errors
 from palm.core.application_errors import check_status, decode_details, received_error
-from palm.core.client.side_effects import NeverStarted, Repeated
+from palm.core.client.side_effects import LiveCut, NeverStarted, Repeated
 from palm.core.message import STOPPED, DeadLetterPayload, Failure, Payload, Status
 from palm.core.overload import decode_overloaded
 from palm.core.route import Route, RouteText
@@ -43,6 +43,11 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
     elif status == Status.CANCELLED:
         error = JobCancelled(f"message {sequence} to {route_text}: the job was cancelled while it was in flight")
         error.definite = isinstance(payload, NeverStarted)
+    elif isinstance(payload, LiveCut):
+        error = FateUnknown(
+            f"the live stream of {route_text} was cut, because its instance stopped or could not be reached: start a "
+            "new stream, from the position of the last result"
+        )
     else:
         error = FateUnknown(
             f"message {sequence} to {route_text}: an instance was lost or did not answer, and the job or a function "

@@ -164,4 +164,7 @@ class Host(Protocol):
         Returns False, and does nothing, in a process that user code has forked.
         """
 
+    def create_signal(self) -> Signal:
+        """Return a new signal, for which a thread that runs user code can wait. This method is thread-safe."""
+
     def executor(self, name: str) -> Executor: ...

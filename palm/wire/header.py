@@ -45,6 +45,7 @@ def encode_header(header: Header) -> bytes:
         shape=header.route.shape if isinstance(header.route, Branching) else "",
         form=header.form,
         early=header.early,
+        live=header.live,
         urgency=header.effective_priority,
         metadata=header.metadata,
         caller=header.caller[:MAX_CALLER_LENGTH],
@@ -81,6 +82,8 @@ def decode_header(raw: bytes) -> Header:
         raise BadFrame(f"a header's priority is not between -{MAX_PRIORITY} and {MAX_PRIORITY}")
     if len(message.metadata) > MAX_METADATA_BYTES or len(message.caller) > MAX_CALLER_LENGTH:
         raise BadFrame("a header's metadata or caller name is too long")
+    if message.live and not (message.early and message.at_most_once and len(message.route) == 1):
+        raise BadFrame("a live stream's header is not that of an at-most-once stream with one stage")
     job = JobId(Peer(message.client), message.incarnation, int(message.pipeline))
     return Header(
         job,
@@ -99,4 +102,5 @@ def decode_header(raw: bytes) -> Header:
         message.metadata,
         message.caller,
         message.overtime_s if message.HasField("overtime_s") else None,
+        message.live,
     )

@@ -14,6 +14,13 @@ BUGS = (
         {"functions/abandoned-generator": "latency"},
     ),
     Planted(
+        "live-gap-ignored",
+        "core.live.receiver:LiveReceiver.on_frame",
+        prepend("self._received = max(self._received, frame.first)"),
+        "the client of a live stream skips the results of a lost frame",
+        {"functions/live-stream": "program"},
+    ),
+    Planted(
         "health-check-ignored",
         "runtime.user_code.lifecycle.health_checks:HealthChecks._on_result",
         prepend('reason = ""'),

@@ -12,6 +12,7 @@ from palm.core.client.reduction_pipeline import ReductionPipeline
 from palm.core.delivery.joins import branch_mismatch
 from palm.core.effect import Effect, Ended, Ready, WatchServer
 from palm.core.kinds import KINDS
+from palm.core.live.refusals import refusal_text
 from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
 from palm.core.store_data.protocol import FUNCTION as STORE
@@ -72,6 +73,8 @@ class JobStarter:
         # No other job may call that function, or a gateway would lend its rights to anybody.
         has_splits = job.spec.avoided is not None and job.route[0].function == SPLIT
         error = None if has_splits else denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
+        if error is None and not job.header.live:
+            error = _live_error(job, self._links)
         if error is None and job.spec.affinity:
             error = affinity_error(job.route[0], self._links)
         if error is not None:
@@ -86,10 +89,28 @@ class JobStarter:
         return [Ready(number), *self._request_input(job, now)]
 
     def apply_at_most_once(self, job: JobState) -> None:
-        """Make the job at-most-once if any instance declares one of the route's functions to be at-most-once."""
+        """Make the job at-most-once if any instance declares one of the route's functions to be at-most-once, and
+        likewise make a stream live.
+        """
         for stage in job.route:
-            if any(stage.function in link.instance.once for link in self._links.for_server(stage.server).values()):
+            instances = [link.instance for link in self._links.for_server(stage.server).values()]
+            if any(stage.function in instance.once for instance in instances):
                 job.make_at_most_once()
+            can_be_live = job.spec.accepts_live and len(job.route) == 1
+            if can_be_live and any(stage.function in instance.live for instance in instances):
+                job.make_live()
+
+
+def _live_error(job: JobState, links: Links) -> PalmError | None:
+    """Return an error if the route of a job that is not a live stream has a live function. During a deploy that changes
+    the option, the instances decide.
+    """
+    for stage in job.route:
+        instances = [link.instance for link in links.for_server(stage.server).values()]
+        offering = [instance for instance in instances if stage.function in instance.functions]
+        if offering and all(stage.function in instance.live for instance in offering):
+            return BadRequest(refusal_text(stage, stages=len(job.route), is_stream=job.spec.early))
+    return None
 
 
 def denial_reason(route: Route, links: Links) -> PalmError | None:

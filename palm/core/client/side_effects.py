@@ -21,10 +21,14 @@ class Repeated(bytes):
     """The payload of a failed message that may also have run in an earlier attempt."""
 
 
+class LiveCut(bytes):
+    """The payload of a live stream that has ended with an unknown outcome."""
+
+
 def needs_marks(job: JobState, statuses: Sequence[int]) -> bool:
     """Whether `mark_outcomes` could change any of the payloads. Most batches can skip it."""
     may_have_run_before = bool(job.maybe_started) or job.parent is not None
-    return may_have_run_before or Status.EXPIRED in statuses or Status.CANCELLED in statuses
+    return may_have_run_before or job.header.live or Status.EXPIRED in statuses or Status.CANCELLED in statuses
 
 
 def mark_outcomes(
@@ -43,6 +47,8 @@ def is_unstarted(job: JobState, sequence: int) -> bool:
 def _mark(job: JobState, sequence: int, payload: Payload, status: int) -> Payload:
     if not isinstance(payload, bytes):
         return payload
+    if job.header.live and status == Status.UNKNOWN_FATE:
+        return LiveCut(payload)
     if sequence in job.maybe_started or job.parent is not None:
         return Repeated(payload) if status == Status.FAILED else payload
     if status not in (Status.EXPIRED, Status.CANCELLED):

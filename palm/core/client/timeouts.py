@@ -20,6 +20,9 @@ RECHECK_DELAY_NS = 1_000_000_000
 overdue message; otherwise the client resends the message.
 """
 
+SUSPENDED_NS = 3_600_000_000_000
+"""The reply timeout of a live stream that has begun, which only starts again when it is over."""
+
 
 class Timeouts:
     """The reply timeouts and the deadlines of a job's messages.
@@ -136,6 +139,13 @@ class Timeouts:
         """Schedule a group of overdue messages to be checked again soon."""
         flight.due = now + RECHECK_DELAY_NS
         self._levels[-1].append(flight)
+
+    def suspend(self, flight: Flight, now: int) -> None:
+        """Put off the timeout of a job's only message, which is a live stream."""
+        for level in self._levels:
+            level.clear()
+        flight.due = now + SUSPENDED_NS
+        self._levels[0].append(flight)
 
     def pop_expired(self, now: int) -> list[int]:
         """Return the unfinished messages whose deadline has passed."""

@@ -30,7 +30,7 @@ class Presence:
         """The time of the next check for disconnected clients, or None while no message is being processed."""
         self._looked_up: set[Peer] = set()
         """The disconnected clients that have already been looked up in the registry. Each client is looked up only
-        once.
+        once for each disconnection.
         """
 
     def watch(self, now: int) -> None:
@@ -68,13 +68,16 @@ class Presence:
             return []
         return [Abandon(job, is_over=False) for client in departed for job in self._jobs_of.get(client, ())]
 
-    def look_up_leases(self, now: int) -> list[Effect]:
-        """Ask the registry whether the disconnected clients are still alive, that is, whether their leases have not
-        expired.
+    def on_connected(self, client: Peer) -> None:
+        self._looked_up.discard(client)
+
+    def look_up_leases(self, now: int, clients: Iterable[Peer] | None = None) -> list[Effect]:
+        """Ask the registry whether the disconnected ones among the given clients, or among all, are still alive, that
+        is, whether their leases have not expired.
         """
         disconnected = [
             client
-            for client in self._jobs_of
+            for client in (self._jobs_of if clients is None else clients)
             if self._callers.is_disconnected(client, now) and client not in self._looked_up
         ]
         self._looked_up.update(disconnected)

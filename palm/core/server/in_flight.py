@@ -76,6 +76,10 @@ class InFlight:
         """
         self._batches: dict[int, AcceptedBatch] = {}
         """The accepted batches that have unfinished messages, by batch id (`Invoke.invoke_id`)."""
+        self.live: set[int] = set()
+        """The ids of the batches whose live generator has started. They may wait for any time, so they never make the
+        instance count as busy.
+        """
         self._count_by_client: dict[Peer, int] = {}
         """The number of unfinished messages of each client. Clients without messages are removed."""
         self.next_invoke_id = 0
@@ -85,7 +89,7 @@ class InFlight:
         invoke_id = self.next_invoke_id
         self.next_invoke_id += 1
         self._batches[invoke_id] = accepted
-        if self.count == 0:
+        if self.count == len(self.live):
             self.progress_at = now
         self._adjust_count(accepted.header.job.client, accepted.unfinished)
         return invoke_id
@@ -121,6 +125,7 @@ class InFlight:
         accepted.unfinished -= count
         if not accepted.unfinished:
             del self._batches[invoke_id]
+            self.live.discard(invoke_id)
         self._adjust_count(accepted.header.job.client, -count)
         return accepted
 
@@ -137,7 +142,10 @@ class InFlight:
         """
         if self.unable.reason:
             return self.unable.reason, self._unable_since
-        function = next(iter(self._batches.values())).header.target.function if self._batches else ""
+        function = ""
+        if len(self._batches) > len(self.live):
+            oldest = next(accepted for invoke_id, accepted in self._batches.items() if invoke_id not in self.live)
+            function = oldest.header.target.function
         if self.occupied.function and function:
             return self.occupied.function, self.occupied.since
         return function, self.progress_at

@@ -39,6 +39,8 @@ class ServerState:
     server: str
     functions: tuple[str, ...]
     """The functions that clients may call, not including the built-in ones."""
+    live: frozenset[str] = frozenset()
+    """Those of them that have `live=True`."""
     max_in_flight: int
     join: Join
     pack: Pack | None

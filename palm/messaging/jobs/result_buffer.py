@@ -91,6 +91,8 @@ class ResultBuffer:
         """
         self.is_reduced = False
         """Whether the batch that the caller is reading holds the results of a reduction."""
+        self.on_live_taken: Callable[[tuple[bytes, ...]], None] | None = None
+        """Called with the results of a live stream, when the caller begins to read them."""
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
@@ -156,7 +158,10 @@ class ResultBuffer:
         if not self._chunks:
             return None
         self._is_caller_waiting = False
-        return self._chunks.popleft()
+        chunk = self._chunks.popleft()
+        if self.on_live_taken is not None and type(results := chunk[1][0]) is PartialResults:
+            self.on_live_taken(results)
+        return chunk
 
     def count_message(self, ending: Ending) -> None:
         """Count one message as consumed."""

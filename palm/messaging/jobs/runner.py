@@ -10,7 +10,7 @@ from typing import Any, AsyncIterable, Callable, Iterable, Literal, Sequence
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.ledger import Ledger
-from palm.core.message import Early
+from palm.core.message import Early, Status
 from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.messaging.dead_letters.file_store import DeadLetterStore
@@ -19,8 +19,17 @@ from palm.messaging.jobs.failure_log import FailureLog, log_job_error
 from palm.messaging.jobs.job_counts import JobCounts
 from palm.messaging.jobs.job_dead_letters import JobDeadLetters
 from palm.messaging.jobs.list_feed import ListFeed
+from palm.messaging.jobs.live_reading import LiveReading
 from palm.messaging.jobs.payload_encoder import PayloadEncoder
-from palm.messaging.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer, totals_of
+from palm.messaging.jobs.result_buffer import (
+    Chunk,
+    Ending,
+    Outcome,
+    PartialResults,
+    ReducedIndexes,
+    ResultBuffer,
+    totals_of,
+)
 from palm.messaging.jobs.retained_payloads import RetainedPayloads
 from palm.messaging.jobs.streamed_results import StreamedResults
 from palm.messaging.message_errors import with_reduction_key
@@ -138,15 +147,18 @@ class JobRunner:
         """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
         self._failure_log: FailureLog | None = None
         self._streamed_results: StreamedResults | None = None
+        self.is_live = False
+        """Whether the job is a live stream. This is set before the first result or error is delivered."""
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
 
-    def stream_results(self, origin: Origin | None = None, affinity: bytes = b"") -> None:
+    def stream_results(self, origin: Origin | None = None, affinity: bytes = b"", *, accepts_live: bool = True) -> None:
         """Deliver the results of the job's only message while its function is still running.
 
         Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
-        not started.
+        not started. Without `accepts_live`, a function with `live=True` refuses the message.
         """
+        self.spec.accepts_live = accepts_live
         self._streamed_results, self.spec.early = StreamedResults(), True
         self.spec.affinity = affinity
         self._consumer.choose("caller")
@@ -171,6 +183,8 @@ class JobRunner:
             engine.tally.totals[self.number] = self._length
         if self.origin is not None:
             engine.tally.add_call(self.origin.function, self.route[0])
+        if self.spec.accepts_live:
+            engine.live_readers[self.number] = self._deliver_live
         engine.open(self.number, self, self.spec, self._deliver_early if self.spec.early else None)
         if self._is_cancelled:
             engine.cancel(self.number)
@@ -343,6 +357,7 @@ class JobRunner:
 
     def ready(self) -> None:
         self.is_ready = True
+        self._note_if_live()
         self._wake()
 
     def deliver(self, outcomes: Deliver) -> None:
@@ -365,6 +380,7 @@ class JobRunner:
             self.payloads.set_aside(sequences)
         chunk: Chunk = (sequences, payloads, statuses)
         if self._streamed_results is not None:
+            self._note_if_live()
             chunk, error = self._streamed_results.filter_final(chunk, self.route)
             self.error = error if self.error is None else self.error
         self._put(chunk, outcomes.in_order)
@@ -379,6 +395,19 @@ class JobRunner:
         elif streamed.has_diverged:
             # Not at once: if these results precede a failure, the caller should get that failure, which follows now.
             engine.host.call_soon(partial(engine.cancel, results.number))
+
+    def _deliver_live(self, results: tuple[bytes, ...]) -> None:
+        assert self._world is not None and self.engine is not None and self.number is not None, "the job is open"
+        if self._failure_log is not None:
+            return
+        if self.buffer.on_live_taken is None:
+            self.is_live = True
+            self.buffer.on_live_taken = LiveReading(self._world, self.engine, self.number).on_taken
+        self._put(([0], [PartialResults(results)], [Status.MANY]))
+
+    def _note_if_live(self) -> None:
+        if self.spec.accepts_live and self.engine is not None and self.number is not None:
+            self.is_live = self.engine.is_live(self.number)
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
         if self.buffer.put(chunk, in_order) and self.engine is not None:

@@ -266,12 +266,18 @@ class Reporter:
         """Return the number of seconds for which a job has made no progress, or 0 if the job has made progress within
         the last `LIST_AFTER_NS`.
         """
+        if self._is_open_live_stream(self._node.jobs[number]):
+            return 0  # its generator or its reader may rightly wait for any time
         # For the node, a message that is returned for a retry also counts as progress.
         since = min(self._node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
         rows = self._node.jobs[number].spec.rows
         if rows is not None and now - since < rows.patience_s * SECOND_NS and not self._tally.backlog_of(number):
             return 0  # the workers have the splits, and their answers are not due yet
         return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
+
+    def _is_open_live_stream(self, job: JobState) -> bool:
+        flight = job.open_messages.get(0) if job.has_live_begun else None
+        return flight is not None and flight.link is not None and flight.link.is_responding
 
     def _is_listed(self, number: int, job: JobState, now: int) -> bool:
         if job.parent is not None or job.ended or job.spec.is_hidden:
@@ -286,6 +292,8 @@ class Reporter:
     def _job_record(self, number: int, job: JobState, now: int) -> JobRecord:
         still_s = self._stalled_s(number, now)
         waits = self._describe(number) if still_s else NOT_WAITING
+        if self._is_open_live_stream(job):
+            waits = "it is a live stream, which stays open until its generator ends or its reader leaves"
         record = JobRecord(number, route_text(shown_route(job)), still_s, waits, backlog=self._tally.backlog_of(number))
         if job.endless:
             return record._replace(

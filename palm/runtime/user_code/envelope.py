@@ -188,7 +188,9 @@ class Work(Struct):
         for wait in waits if cancellable is None else ():
             wait.on_request(task)
         if is_idle_generator:
-            self._cancel_when_idle(task, CLEANUP_NS)
+            # A live generator is expected to wait for its source, and its reader cannot come back.
+            is_prompt = self.batch.header.live and cancellable is None
+            self._cancel_when_idle(task, IDLE_POLL_NS if is_prompt else CLEANUP_NS)
         return False
 
     def has_idled_out(self) -> bool:

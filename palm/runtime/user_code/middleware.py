@@ -195,16 +195,20 @@ class _Invocation(Protocol):
 class _ResultCheck:
     """Raises, before the middleware finishes, the errors with which a message would fail after its function returns."""
 
-    def __init__(self, work: Work | None, timeout_ns: int | None) -> None:
+    def __init__(self, work: Work | None, timeout_ns: int | None, is_live: bool = False) -> None:
         assert work is not None, "functions run only for messages"
         self._work = work
+        self._is_live = is_live
         self._invocation = cast(_Invocation, work.invocation)
         self._ends_at = None if timeout_ns is None else work.now() + timeout_ns
         self._collector = ResultCollector(self._invocation.router)
 
     def add(self, value: Any) -> Any:
         """Check one result of a generator, and return it."""
-        self._collector.add_all((value,))
+        if self._is_live:  # such results are not kept, and only the size of each is limited
+            self._invocation.router.route_result(value)
+        else:
+            self._collector.add_all((value,))
         return value
 
     def finish(self, result: Any = None) -> Any:
@@ -230,6 +234,7 @@ class _Chain:
         self._name = name
         self._function = function
         self._timeout_ns = options_of(function).timeout_ns
+        self._is_live = options_of(function).live
         self._tracing = tracing
         self._middleware = methods if tracing is None else [tracing.around_function, *methods]
 
@@ -244,7 +249,7 @@ class _Chain:
 
     def for_plain(self) -> Function:
         def run(payload: Any) -> Any:
-            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns)
+            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns, self._is_live)
             raise_if(complete(self._enter, scope, CURRENT.get()))
             try:
                 result = self._function(payload)
@@ -273,7 +278,7 @@ class _Chain:
 
     def for_async_generator(self) -> Function:
         async def run(payload: Any) -> AsyncIterator[Any]:
-            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns)
+            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns, self._is_live)
             raise_if(await self._enter(scope, CURRENT.get()))
             try:
                 async with aclosing(self._function(payload)) as results:

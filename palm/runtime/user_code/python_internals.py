@@ -69,6 +69,14 @@ def current_task() -> TaskRef | None:
     return None if task is None else weakref.ref(task)
 
 
+def running_loop() -> Any:
+    return asyncio.get_running_loop()
+
+
+async def yield_to_loop() -> None:
+    await asyncio.sleep(0)
+
+
 def is_running(task: Any) -> bool:
     return task is not None and not task.done()
 

@@ -28,6 +28,7 @@ class Capacity(NamedTuple):
     """
     maps: bool = False
     """Whether the function belongs to a map-reduce, whose leader decides how many messages run together."""
+    is_live: bool = False
 
     @property
     def slots(self) -> int:
@@ -44,7 +45,9 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
     if is_async and traits.join == "order":
         calls = 1
     is_plain = calls == 1 and not (is_async or options.process or options.batch or options.rate or traits.kind.reduces)
-    return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.reduces, traits.kind.maps)
+    is_plain = is_plain and not options.has_own_threads
+    kind = traits.kind
+    return Capacity(calls, options.batch or 0, options.rate, is_plain, kind.reduces, kind.maps, options.live)
 
 
 def published_capacities(functions: Mapping[str, Function], traits: Traits) -> tuple[int, ...]:

@@ -38,6 +38,8 @@ class Options:
     retry_on: tuple[type[BaseException], ...] = (Exception,)
     timeout_ns: int | None = None
     at_most_once: bool = False
+    """Always True for a function with `live`."""
+    live: bool = False
     concurrency: int | None = None
     """The maximum number of concurrent calls. If this is None, `def` functions run one at a time and `async def`
     functions have no limit.
@@ -86,6 +88,11 @@ class Options:
         listing a base class such as Exception is not enough.
         """
         return self.retries > 0 and TimeoutError in self.retry_on
+
+    @property
+    def has_own_threads(self) -> bool:
+        """Whether a `def` function that runs in the instance's process keeps off the main thread."""
+        return self.concurrency is not None and (self.concurrency > 1 or self.live)
 
     @property
     def is_plain(self) -> bool:
@@ -148,6 +155,7 @@ def function(
     cancellable: bool | None = None,
     cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
+    live: bool = False,
 ) -> Callable[[F], F]: ...
 
 
@@ -171,6 +179,7 @@ def function(
     cancellable: bool | None = None,
     cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
+    live: bool = False,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
@@ -214,6 +223,8 @@ def function(
         finish: For a function of a `MapReduceServer`, a plain function that takes a key and its final value, and
             returns the result that replaces their pair, or None to drop the key. It runs on the workers for every key.
             The result is encoded by its return hint, or else by its own type, whatever `codec` is.
+        live: Make a generator wait for its reader, and keep no results, so that it may yield any number of them. It can
+            only be read with `stream`. It never runs again: if its instance stops, the reader gets `FateUnknown`.
 
     Returns:
         The method itself, with the options attached.
@@ -236,6 +247,7 @@ def function(
     def decorate(decorated: F) -> F:
         name = getattr(decorated, "__name__", repr(decorated))
         _check_integer(name, "retries", retries, 0, MAX_RETRIES)
+        _check_live(name, live, retries, batch, process)
         if concurrency is not None:
             _check_integer(name, "concurrency", concurrency, 1, MAX_CONCURRENCY)
         if batch is not None:
@@ -267,7 +279,8 @@ def function(
             else nanoseconds(name, "max_backoff", max_backoff, MAX_RETRY_DELAY_S),
             retry_on=kinds,
             timeout_ns=None if timeout is None else nanoseconds(name, "timeout", timeout),
-            at_most_once=at_most_once,
+            at_most_once=at_most_once or live,
+            live=live,
             concurrency=concurrency,
             batch=batch,
             bisect=bisect,
@@ -345,6 +358,23 @@ def _check_bisect(name: str, bisect: object, batch: int | None, at_most_once: bo
     if bisect and at_most_once:
         raise BadRequest(
             f"function {name!r} has at_most_once and bisect=True, which runs messages again: use only one of them"
+        )
+
+
+def _check_live(name: str, live: object, retries: int, batch: int | None, process: bool) -> None:
+    if not isinstance(live, bool):
+        raise BadRequest(f"function {name!r}: live is {live!r}; expected True or False")
+    if not live:
+        return
+    subject = f"function {name!r} has live=True and"
+    if retries:
+        raise BadRequest(f"{subject} retries={retries}, but never runs again: remove retries, and let the reader retry")
+    if batch is not None:
+        raise BadRequest(f"{subject} batch={batch}, but each stream needs its own generator: remove batch")
+    if process:
+        raise BadRequest(
+            f"{subject} process=True, but a child process cannot wait for the reader: remove process=True, and call "
+            "another function that has it for the CPU-bound work"
         )
 
 

@@ -73,7 +73,7 @@ class FunctionQueue:
         self._name = name
         self._runner = runner
         self._options = options
-        self._is_threaded = not runner.awaits and (options.concurrency or 1) > 1
+        self._is_threaded = not runner.awaits and options.has_own_threads
         self._is_batched = options.batch is not None
         self._max_messages = options.batch or 1
         self._max_calls = options.concurrency or (1 if self._is_batched else UNLIMITED)

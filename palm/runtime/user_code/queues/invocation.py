@@ -106,11 +106,14 @@ class Invocation:
         return False
 
     def mark_requested(self, indices: Collection[int]) -> None:
-        """Ask the functions of these messages to stop. That cancels the messages of a `cancellable` function."""
+        """Ask the functions of these messages to stop. That cancels the messages of a `cancellable` function, and by
+        default a live stream, which might never end.
+        """
         if not self.requested:
             self.seen = set()
         self.requested = {*indices, *self.requested}
-        if options_of(self._outcomes.function(method_name_for(self.effect.batch.header))).cancellable:
+        options = options_of(self._outcomes.function(method_name_for(self.effect.batch.header)))
+        if options.cancellable or (options.live and options.cancellable is None):
             self.abandoned = {*indices, *self.abandoned}
             self.mark_unwanted(indices)
 

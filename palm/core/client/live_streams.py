@@ -1,0 +1,117 @@
+"""The live streams of a client: receiving their results, and noticing that an instance has lost one.
+
+A stream begins here with the first frame from its instance, and ends with its message. In between, the client never
+sends the message again, and does not ask for it either, so an idle stream costs nothing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Callable
+
+from palm.core.client.jobs import JobState
+from palm.core.control import LiveResults
+from palm.core.effect import DeliverLive, Effect, SendControl
+from palm.core.event import LiveRead
+from palm.core.live.limits import CHECK_INTERVAL_NS
+from palm.core.live.receiver import LiveReceiver
+from palm.core.message import Peer
+from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
+from palm.core.peers.link import Link
+
+
+@dataclass(eq=False, slots=True)
+class _Stream:
+    job: JobState
+    link: Link
+    receiver: LiveReceiver
+
+
+@dataclass(eq=False, repr=False)
+class LiveStreams:
+    """Receives the results of live generators. `_end` ends a job's stream with an unknown outcome."""
+
+    _jobs: dict[int, JobState]
+    _end: Callable[[JobState, int], list[Effect]]
+    deadline: int | None = None
+    """The time of the next `tick`, or None if every stream is confirmed."""
+    _streams: dict[int, _Stream] = field(default_factory=dict)
+    """By job number. A stream whose message has ended stays until `close`."""
+    _unconfirmed: dict[_Stream, bool] = field(default_factory=dict)
+    """The streams that await a frame, each with whether it has done so since the last `tick`."""
+
+    def on_frame(self, peer: Peer, frame: LiveResults, now: int) -> list[Effect]:
+        stream = self._streams.get(frame.number) or self._begin(peer, frame.number, now)
+        if stream is None or stream.link.instance.peer != peer:
+            return []
+        job, receiver = stream.job, stream.receiver
+        if job.id.incarnation != frame.incarnation or not job.open_messages:
+            return []
+        if frame.is_cut:
+            return self._end(job, now)
+        job.progress_at = now
+        effects: list[Effect] = [DeliverLive(frame.number, results) for results in receiver.on_frame(frame)]
+        if receiver.is_confirmed:
+            self._unconfirmed.pop(stream, None)
+        if frame.wants_report or receiver.has_gap:
+            effects.append(SendControl(peer, receiver.report()))
+        return effects
+
+    def on_read(self, event: LiveRead, now: int) -> list[Effect]:
+        stream = self._streams.get(event.number)
+        if stream is None or not stream.job.open_messages:
+            return []
+        stream.receiver.on_read(event.count, event.size_bytes)
+        self._await_frame(stream, now)
+        return [SendControl(stream.link.instance.peer, stream.receiver.report())]
+
+    def on_responsive(self, peer: Peer, now: int) -> None:
+        """Check the streams of an instance that responds again. It may have taken this client for dead."""
+        for stream in self._streams.values():
+            if stream.link.instance.peer == peer:
+                self._await_frame(stream, now)
+
+    def tick(self, now: int) -> list[Effect]:
+        """Repeat the reports of the streams that have waited for a whole interval."""
+        if self.deadline is None or now < self.deadline:
+            return []
+        overdue = [stream for stream, has_waited in self._unconfirmed.items() if has_waited]
+        self._unconfirmed = {stream: True for stream in self._unconfirmed if stream.job.open_messages}
+        self.deadline = now + CHECK_INTERVAL_NS if self._unconfirmed else None
+        return [
+            SendControl(stream.link.instance.peer, stream.receiver.report(wants_reply=True))
+            for stream in overdue
+            if stream.job.open_messages
+        ]
+
+    def end_unreachable(self, now: int) -> list[Effect]:
+        """End the streams of instances that are still registered, but have been silent for so long that they would have
+        forgotten this client.
+        """
+        effects: list[Effect] = []
+        for stream in list(self._streams.values()):
+            link = stream.link
+            if link.suspected and now - link.last_received_at > FORGET_SILENT_CALLER_NS and stream.job.open_messages:
+                effects += self._end(stream.job, now)
+        return effects
+
+    def close(self, number: int) -> None:
+        if (stream := self._streams.pop(number, None)) is not None:
+            self._unconfirmed.pop(stream, None)
+
+    def _begin(self, peer: Peer, number: int, now: int) -> _Stream | None:
+        job = self._jobs.get(number)
+        if job is None or not job.header.live:
+            return None
+        flight = job.open_messages.get(0)
+        if flight is None or flight.link is None or flight.link.instance.peer != peer:
+            return None
+        job.has_live_begun = True
+        job.timeouts.suspend(flight, now)
+        stream = self._streams[number] = _Stream(job, flight.link, LiveReceiver(job.id))
+        return stream
+
+    def _await_frame(self, stream: _Stream, now: int) -> None:
+        self._unconfirmed[stream] = False
+        if self.deadline is None:
+            self.deadline = now + CHECK_INTERVAL_NS
