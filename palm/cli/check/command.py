@@ -157,7 +157,7 @@ def _check(args: argparse.Namespace) -> int:
         return FAILED
     if not report.checked:
         return NOTHING_CHECKED
-    return FAILED if args.require_all and report.not_checked else PASSED
+    return FAILED if args.require_all and report.not_checked.keys() - report.skipped else PASSED
 
 
 @contextmanager

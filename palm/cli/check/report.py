@@ -190,7 +190,8 @@ class Presentation:
                 tag = "failure" if finding.verdict.is_error or self._args.strict else "system-out"
                 parts[tag].append("\n".join([title_of(finding), *self._describe(finding, shows_steps=False)]))
         if reason := self._reasons.get(function):
-            tag = "failure" if self._args.require_all or "failure" in parts else "skipped"
+            is_required = self._args.require_all and function not in self._report.skipped
+            tag = "failure" if is_required or "failure" in parts else "skipped"
             parts[tag].append(f"not checked: {reason}")
         return parts
 

@@ -27,6 +27,7 @@ from palm.testing.checker.preambles import preamble_steps
 from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.saved.choice import SavedCall
 from palm.testing.checker.state import RESULT
+from palm.testing.checker.subject import LIVE_REASON
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
 from palm.testing.checker.workloads.catalog import Catalog
 from palm.testing.checker.workloads.probing import Prober
@@ -70,6 +71,7 @@ class Report:
     Attributes:
         accepted_errors: The ids of the errors that occurred, but that the user has accepted.
         not_checked: The reason for each function that is not in `checked`.
+        skipped: Those of them that no option could make checkable, and that `--require-all` therefore ignores.
         examples: For each function that needs other arguments, a call for the user to complete.
         unreached: For each function with unreached code, those lines, by the id with which the user can accept them.
         notes: For each checked function, the branches and the writes of libraries that no call has reached.
@@ -85,6 +87,7 @@ class Report:
     accepted_errors: set[str] = field(default_factory=set)
     checked: list[str] = field(default_factory=list)
     not_checked: dict[str, str] = field(default_factory=dict)
+    skipped: list[str] = field(default_factory=list)
     examples: dict[str, Call] = field(default_factory=dict)
     unreached: dict[str, dict[str, SourceLine]] = field(default_factory=dict)
     notes: dict[str, list[SourceLine]] = field(default_factory=dict)
@@ -149,7 +152,10 @@ class Checker:
             self._found.is_complete = True
         self._found.saved_failures = prober.saved_failures
         self._found.refusing_functions = prober.refusing_functions
-        return self.report(prober.catalog.selected)
+        report = self.report(prober.catalog.selected)
+        report.skipped = [] if only else trials.subject.live
+        report.not_checked |= dict.fromkeys(report.skipped, LIVE_REASON)
+        return report
 
     def replay(self, workload: Workload, plan: Plan) -> Report:
         """Repeat one run. If it passes, explore its workload, because a change may only have moved the bug."""

@@ -17,6 +17,8 @@ from palm.testing.simulate import Simulation
 
 Setup = Callable[[Simulation], object]
 
+LIVE_REASON = "it has live=True, and is skipped because it may never end: test it with @explore"
+
 
 class Subject:
     """A server class, its name, and the user's set-up function. Raises BadRequest for servers that take no calls."""
@@ -32,9 +34,13 @@ class Subject:
         self.server, self.name, self.setup = server, name, setup
         self.headers: Headers = ()
         """The headers that all calls have in common."""
+        served = functions or default_function_names(blank)
+        self.live = [function for function in served if options_of(getattr(blank, function)).live]
+        """The functions with `live=True`, which are served but never called, because they may not end."""
         self.signatures = {
             function: signature_of(getattr(blank, function), hooks, names_branches=kind.names_branches)
-            for function in functions or default_function_names(blank)
+            for function in served
+            if function not in self.live
         }
         self.parameters = {
             function: parameters_of(signature.receiver, function)
@@ -44,6 +50,8 @@ class Subject:
         """The named parameters of each `rpc` function. The other functions take one payload."""
 
     def require_function(self, function: str) -> None:
+        if function in self.live:
+            raise BadRequest(f"cannot check {function!r}: {LIVE_REASON}")
         if function not in self.signatures:
             raise BadRequest(
                 f"{self.server.__name__} has no function {function!r}{did_you_mean(function, self.signatures)}; "

@@ -397,7 +397,7 @@ class _Caller:
         if has_workers:
             start_workers(sim)
         service_s = 0.06 if self._script.is_slow else None
-        functions, instances = list(subject.signatures), self._script.instances
+        functions, instances = [*subject.signatures, *subject.live], self._script.instances
         sim.serve(subject.server, name=subject.name, instances=instances, functions=functions, service_s=service_s)
         sim.let_servers_start()
         for instance in sim.cluster.failed_starts():
