@@ -14,9 +14,9 @@ from contextvars import Context
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any
 
-from palm.core.application_errors import checked, is_answer
 from palm.errors import ApplicationError, BadRequest, HandlerFailed
 from palm.messaging.middleware import ClientCall
+from palm.payloads.answers import checked, is_answer
 from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
 from palm.runtime.user_code.results.routing import RefusedResult

@@ -1,4 +1,4 @@
-"""Checks an `ApplicationError` that a function has raised, and rebuilds it for the caller.
+"""Checks the fields of an `ApplicationError`, and rebuilds the error for the caller.
 
 Three fields travel with the failure: the status, the details as JSON, and the names of the error's classes. The caller
 matches those names against the classes that it has already defined, so a peer cannot make it import or construct
@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, TypeGuard
+from typing import Any
 
 from palm.errors import ApplicationError, HandlerFailed
 
@@ -21,32 +21,6 @@ STATUSES = frozenset(status.value for status in HTTPStatus if 400 <= status < 50
 MAX_DETAILS_BYTES = 16 * 1024
 MAX_DETAILS_DEPTH = 200
 """Well below the recursion limit, so that every process on the way can decode and store the details."""
-
-
-def is_answer(error: object) -> TypeGuard[ApplicationError]:
-    """Whether this is a function's own, valid application error. One that a nested call has raised is not."""
-    return isinstance(error, ApplicationError) and not isinstance(error, HandlerFailed) and checked(error) is error
-
-
-def checked(error: BaseException) -> BaseException:
-    """Return the exception, or a ValueError in its place if it is an application error that cannot be sent."""
-    if not isinstance(error, ApplicationError) or isinstance(error, HandlerFailed):
-        return error
-    try:
-        check_status(error.status)
-        encode_details(error.details)
-    except Exception as problem:  # a subclass may compute either in a property
-        replacement = ValueError(f"invalid {type(error).__name__}: {problem}")
-        replacement.__cause__ = error
-        return replacement.with_traceback(error.__traceback__)
-    return error
-
-
-def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
-    """Whether `retry_on` covers an exception. A general class such as `Exception` does not cover an answer."""
-    if is_answer(error):
-        retry_on = tuple(listed for listed in retry_on if issubclass(listed, ApplicationError))
-    return isinstance(checked(error), retry_on)
 
 
 def label_of(error: BaseException) -> str:

@@ -17,7 +17,6 @@ from typing import Any, Callable
 from django.core.management.base import CommandError
 from django.db import connections
 
-from palm.core.application_errors import checked, is_answer, is_retried
 from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
 from palm.django.catalog import TaskCatalog
 from palm.django.connection_limit import retrying_refused_connections
@@ -39,6 +38,7 @@ from palm.django.statements import abort_statements_if_killed
 from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JobCancelled, JournalError, Retry, Snooze, did_you_mean
 from palm.journal.connection_limits import reached_limit
+from palm.payloads.answers import checked, is_answer, is_retried
 from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.runtime.user_code.process_context import context_of

@@ -13,11 +13,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from palm import ApplicationError, HandlerFailed
-from palm.core.application_errors import checked, class_paths, encode_details, is_answer
+from palm.core.application_errors import class_paths, encode_details
 from palm.core.message import Failure, Status
 from palm.core.route import parse_route
 from palm.messaging.message_errors import error_of
 from palm.named_jobs.records import pack_error, unpack_error
+from palm.payloads.answers import checked, is_answer
 from palm.tasks.records import decode_error, decode_tries, encode_error, encode_try
 from palm.wire.failure import encode_failure
 
@@ -147,7 +148,7 @@ def test_only_client_error_statuses_are_allowed():
 @pytest.mark.parametrize(
     ("details", "reason"),
     [
-        ({1}, "set is not JSON"),
+        (object(), "type object is unsupported"),
         (float("nan"), "JSON value"),
         (["x" * 16381], "16385 bytes"),
         (reduce(lambda inner, _: [inner], range(201), 0), "200 levels"),

@@ -156,6 +156,11 @@ UNAUTHORIZED_HAS_A_CHALLENGE = Difference(
     "0.10.0 omitted the header that RFC 9110 requires, so Jetty's client threw instead of returning the response.",
     ("tests/gateway/test_application_errors.py::test_all_protocols_carry_the_same_answer",),
 )
+DETAILS_ARE_LIKE_RESULTS = Difference(
+    "an application error's details may hold whatever a result may hold",
+    "0.10.0 turned a 404 into a 500 if its details held a UUID, a date, a decimal or a set.",
+    ("tests/core/test_application_errors.py::test_invalid_details_name_the_cause",),
+)
 FAILED_TIMER_HOLDS_EVENTS = Difference(
     "a failed timer holds back the later events of its key",
     "0.7.0 applied them to the state that the timer had yet to report, so two visits became one, and a retry cleared "
@@ -261,4 +266,5 @@ ACCEPTED = (
     LIBRARY_WRITE_IS_A_NOTE,
     ERRORS_APPEAR_AT_ONCE,
     UNAUTHORIZED_HAS_A_CHALLENGE,
+    DETAILS_ARE_LIKE_RESULTS,
 )

@@ -14,7 +14,8 @@ from traceback import walk_tb
 from types import coroutine
 from typing import Any, cast
 
-from palm.core.application_errors import checked, is_answer, label_of
+from palm.core.application_errors import label_of
+from palm.payloads.answers import checked, is_answer
 from palm.runtime.user_code.declarations.functions import Function
 from palm.sim.cluster import Cluster
 from palm.sim.draws import DrawKey

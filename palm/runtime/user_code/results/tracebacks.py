@@ -5,19 +5,27 @@ Those frames would reach the gateway's clients, and hide the exception that the 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import partial
 from traceback import TracebackException
 from types import TracebackType
+from typing import Any
 
 from palm.errors import has_remote_frames
+from palm.wire.failure import TRACEBACK_BYTES, shorten_if_long
 
 
 def format_own_traceback(error: BaseException, frames: TracebackType | None) -> str:
-    """Format an exception as Python would if no `HandlerFailed` in its chain had a server's frames as its cause."""
+    """Format an exception as Python would if no `HandlerFailed` in its chain had a server's frames as its cause.
+
+    A very long message is shortened before Python indents it line by line, which could take seconds.
+    """
     root = TracebackException(type(error), error, frames, compact=True)
     pending, seen = [(root, error)], set()
     while pending:
         summary, link = pending.pop()
         seen.add(id(link))
+        summary.format_exception_only = partial(_shortened, summary.format_exception_only)  # type: ignore[method-assign]  # `format` has no hook
         if has_remote_frames(link):
             summary.__cause__, summary.__suppress_context__ = None, False
             if link.__context__ is not None and id(link.__context__) not in seen:
@@ -29,3 +37,7 @@ def format_own_traceback(error: BaseException, frames: TracebackType | None) -> 
         if isinstance(link, BaseExceptionGroup):
             pending += zip(summary.exceptions or (), link.exceptions, strict=False)
     return "".join(root.format())
+
+
+def _shortened(format_message: Callable[..., Iterator[str]], **options: Any) -> Iterator[str]:
+    return (shorten_if_long(part, TRACEBACK_BYTES) for part in format_message(**options))
