@@ -28,6 +28,7 @@ NAMES = (
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("durable", "durable_restart"),
     *("postgres_tasks", "tasks_bulk", "tasks_single", "task_start", "task_idle", "task_tenants", "django_task"),
+    *("serving", "serving_minilm"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),
     *("sim", "sim_nodes", "sim_links", "sim_rate", "sim_seeds", "sim_tests", "sim_memory", "predict"),
 )

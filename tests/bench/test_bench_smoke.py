@@ -27,6 +27,8 @@ def test_quick_benchmark_gives_the_figures_of_its_rows(monkeypatch, capsys) -> N
 @pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_benchmark_gives_the_figures_of_its_rows(name: str) -> None:
+    if name == "serving_minilm":
+        pytest.importorskip("onnxruntime", reason="needs the extra `bench`")
     command = [sys.executable, "-m", "bench", name, "--smoke", "--json"]
     env = {**os.environ, "PATH": MACHINE_PATH}  # each benchmark looks for its own peers
     ended = subprocess.run(command, cwd=table.ROOT, env=env, capture_output=True, text=True, timeout=280)
