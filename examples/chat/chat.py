@@ -6,6 +6,7 @@ palm run examples/chat/chat.py
 
 from collections.abc import Iterator
 
+import palm
 from palm import RegisteredServer, run_server
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -49,6 +50,7 @@ class Chat(RegisteredServer):
     def load(self):  # a separate method, so that test_chat.py can substitute a fake
         return Model()
 
+    @palm.function(concurrency=4)  # otherwise each reader would wait for the whole answers of the others
     def answer(self, question: str) -> Iterator[str]:
         for piece in self.model.pieces(question):
             if self.message.cancelled:  # the caller has stopped reading
