@@ -1,4 +1,4 @@
-/** A single message, which is sent again after a gateway failover. It implements the interface that `Gateways` expects. */
+/** A single message, which is sent again after a gateway failover unless it is live. It implements the interface that `Gateways` expects. */
 
 import { PalmError } from "./error.js";
 import { Writer } from "./wire.js";
@@ -14,9 +14,14 @@ export class Call {
   #onAbort = () => this.cancel(this.#options.signal.reason);
   #hasBegun = false;
   #wasSent = false;
-  /** All results so far. They are kept because another gateway would send a stream again, from its first result. */
+  /** All results of an ordinary stream. They are kept because another gateway would send them again, from the first one. */
   #results = [];
   #receivedOnConnection = 0;
+  #isLive = false;
+  /** The unread results of a live stream, in the batches that the gateway sent. The gateway limits their size. */
+  #liveBatches = [];
+  /** The number of those batches that have been consumed since the last report to the gateway. */
+  #taken = 0;
   #isFinished = false;
   #failure;
   #wake = () => {};
@@ -47,9 +52,16 @@ export class Call {
   /** Yields the results as they arrive, and then throws the error, if any. Stopping early cancels the call. */
   async *results(decode) {
     try {
-      for (let consumed = 0; consumed < this.#results.length || !this.#isFinished; ) {
+      for (let consumed = 0; ; ) {
         if (consumed < this.#results.length) {
           yield decode(this.#results[consumed++]);
+        } else if (this.#liveBatches.length) {
+          for (const result of this.#liveBatches.shift()) {
+            yield decode(result);
+          }
+          this.#acknowledge();
+        } else if (this.#isFinished) {
+          break;
         } else {
           await new Promise((resolve) => (this.#wake = resolve));
         }
@@ -69,6 +81,14 @@ export class Call {
     }
   }
 
+  /** Lets the gateway send more results of a live stream. */
+  #acknowledge() {
+    if (!this.#isFinished) {
+      this.#taken++;
+      this.#gateways.schedule(this);
+    }
+  }
+
   #restartTimer() {
     clearTimeout(this.#timer);
     // Let the gateway's timeout fire first, because its error is more informative.
@@ -85,7 +105,13 @@ export class Call {
     this.#receivedOnConnection = 0;
   }
 
-  onDisconnected() {}
+  onDisconnected() {
+    if (this.#isLive) {
+      this.#hasBegun = false; // no gateway needs a cancellation
+      const problem = "the live stream lost its gateway, and is never repeated: start a new one";
+      this.cancel(new PalmError("FateUnknown", `${problem} (${this.#gateways.lastError})`, false));
+    }
+  }
 
   nextMessage() {
     const up = new Writer().number(1, this.number);
@@ -95,7 +121,9 @@ export class Call {
       return needsCancel ? up.flag(6, true).data() : null;
     }
     if (this.#hasBegun) {
-      return null;
+      const taken = this.#taken;
+      this.#taken = 0;
+      return taken ? up.number(5, taken).data() : null;
     }
     const begin = new Writer().raw(this.#begin);
     if (this.#wasSent) {
@@ -107,6 +135,27 @@ export class Call {
 
   onMessage(down) {
     this.#hasBegun &&= !down.isFinished; // a call that the gateway has finished needs no cancellation
+    this.#isLive ||= down.isLive;
+    if (this.#isLive) {
+      this.#onLiveMessage(down);
+    } else {
+      this.#onRepeatableMessage(down);
+    }
+  }
+
+  #onLiveMessage(down) {
+    clearTimeout(this.#timer); // the gateway applies the caller's timeout, and `Gateways` notices if it falls silent
+    if (down.payloads.length) {
+      this.#liveBatches.push(down.payloads);
+    }
+    if (down.isFinished) {
+      this.fail(down.error);
+    } else {
+      this.#wake();
+    }
+  }
+
+  #onRepeatableMessage(down) {
     const matchesEarlierResults = down.isNone || down.payloads.every((result) => this.#addResult(result));
     if (!matchesEarlierResults || (down.isFinished && !down.error && this.#receivedOnConnection < this.#results.length)) {
       const problem = `the function ran again and its results differ from the ${this.#results.length} already received`;

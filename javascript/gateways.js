@@ -5,6 +5,9 @@ import { connect } from "./socket.js";
 import { numbers, read } from "./wire.js";
 
 const RECONNECT_DELAY_MS = 100;
+/** Gateways send two messages a second once a connection has had a live stream. */
+const KEEPALIVE_MS = 500;
+const MAX_MISSED_KEEPALIVES = 8;
 const defer = globalThis.setImmediate ?? ((callback) => setTimeout(callback, 0));
 
 /**
@@ -21,6 +24,7 @@ export class Gateways {
   #connection = null;
   #isClosed = false;
   #isFlushScheduled = false;
+  #keepaliveTimer = null;
 
   constructor(urls, token) {
     this.#urls = urls;
@@ -59,6 +63,7 @@ export class Gateways {
   close() {
     this.#isClosed = true;
     this.#failAll(new PalmError("ClientClosed", "the client was closed", false));
+    clearInterval(this.#keepaliveTimer);
     this.#connection?.close();
   }
 
@@ -90,6 +95,8 @@ export class Gateways {
         this.#onConnected(connection);
         const { code, reason } = await closed;
         this.#connection = null;
+        clearInterval(this.#keepaliveTimer);
+        this.#keepaliveTimer = null;
         this.lastError = `${url}: ${reason || "the gateway closed the connection"}`;
         if (code > 1001 && code < 1011 && code !== 1005 && code !== 1006) {
           // The gateway rejected a message, and so would any other gateway.
@@ -131,6 +138,10 @@ export class Gateways {
       else if (field === 8) down.hasReduction = value !== 0;
       else if (field === 9) down.untilBytes = value;
       else if (field === 10) down.isNone = value !== 0;
+      else if (field === 11) down.isLive = value !== 0;
+    }
+    if (down.isLive && !this.#isClosed) {
+      this.#keepaliveTimer ??= abortWhenSilent(this.#connection);
     }
     const exchange = this.#open.get(down.job);
     if (down.isFinished) {
@@ -144,4 +155,20 @@ export class Gateways {
     this.#open.clear();
     all.forEach((exchange) => exchange.fail(error));
   }
+}
+
+/**
+ * Starts a timer that ends the connection if its gateway falls silent, because a live stream has no other timeout. It
+ * counts ticks instead of reading the clock, so that a program which blocks its own event loop keeps the connection.
+ */
+function abortWhenSilent(connection) {
+  let received = connection.received();
+  let missed = 0;
+  return setInterval(() => {
+    missed = connection.received() === received ? missed + 1 : 0;
+    received = connection.received();
+    if (missed === MAX_MISSED_KEEPALIVES) {
+      connection.abort("the gateway does not respond");
+    }
+  }, KEEPALIVE_MS);
 }

@@ -46,7 +46,11 @@ export function connect(url, token, onMessage, onClose) {
         }
       });
       socket.on("data", onData);
-      resolve({ send: (data) => socket.write(frame(2, data)), close: () => socket.destroy() });
+      const abort = (reason) => {
+        closed.reason = reason;
+        socket.destroy();
+      };
+      resolve({ send: (data) => socket.write(frame(2, data)), close: () => socket.destroy(), abort, received: () => socket.bytesRead });
       onData(head);
     });
     request.end();

@@ -32,7 +32,8 @@ export class PalmClient {
 
   async *stream(route, payload, options = {}) {
     const decode = resultDecoderFor(options.returns);
-    yield* new Call(this.#gateways, encodeBegin(route, options).flag(12, true), encodePayload(payload), options).results(decode);
+    const begin = encodeBegin(route, options).flag(12, true).flag(14, true);
+    yield* new Call(this.#gateways, begin, encodePayload(payload), options).results(decode);
   }
 
   job(route, payloads, options = {}) {

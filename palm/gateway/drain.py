@@ -6,11 +6,14 @@ aiohttp's own shutdown stops reading from connections at once, which would stall
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Self
 
 from aiohttp import web
 
-from palm.errors import JobCancelled
+from palm.errors import FateUnknown, JobCancelled
+from palm.messaging.jobs.runner import JobRunner
 
 SHUTDOWN_ERRORS_S = 0.5
 """The time that the gateway allows at shutdown for sending error responses. These responses go to requests that did not
@@ -18,6 +21,7 @@ finish within the shutdown grace period.
 """
 _POLL_S = 0.05
 _INTERRUPTED = "the gateway shut down before the request finished; messages without a result may or may not have run"
+_LIVE_STREAM_CUT = "the live stream was cut, because its gateway shut down: start a new one"
 
 
 class Drain:
@@ -52,6 +56,17 @@ class Drain:
         down and its grace period expires.
         """
         return self
+
+    @contextmanager
+    def interruptible_job(self, runner: JobRunner) -> Iterator[None]:
+        """Like `interruptible`, but a live stream ends with `FateUnknown`, as it does if its instance stops."""
+        try:
+            with self:
+                yield
+        except JobCancelled:
+            if runner.is_live and self._has_expired:
+                raise FateUnknown(_LIVE_STREAM_CUT) from None
+            raise
 
     def expire(self) -> None:
         """Interrupt the requests that are still inside an `interruptible` block, so that they can send an error

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import aclosing
+from functools import partial
 
 from aiohttp import WSCloseCode, WSMsgType, web
 
@@ -16,6 +17,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
 from palm.gateway.guard import granted_scopes
 from palm.gateway.headers import TRACE_HEADERS, HeaderItems
+from palm.gateway.live_streams import LiveWriter
 from palm.gateway.memory import SMALL_BYTES, MemoryBudget, Reservation
 from palm.gateway.problems import INTERNAL_ERROR, log, release_frames
 from palm.gateway.remote import RemoteClient, RemoteJob
@@ -28,6 +30,11 @@ MAX_MESSAGE_BYTES = 2 * MAX_PAYLOAD_BYTES
 HEARTBEAT_S = 20.0
 """The interval between WebSocket pings. A client must answer a ping within half of this interval. Clients disconnect
 from a gateway that sends nothing for two intervals.
+"""
+
+KEEPALIVE_S = 0.5
+"""The interval between empty messages, once a connection has had a live stream. Such a stream may have no timeout, so
+its client gives up a gateway that is silent for 4 s, which is less than the lease of an instance.
 """
 
 _MAX_CLOSE_REASON_BYTES = 120
@@ -93,6 +100,8 @@ class Connection:
         self._scopes = scopes
         self._handshake = handshake
         self._jobs: dict[int, RemoteJob] = {}
+        self._live_streams: dict[int, LiveWriter] = {}
+        self._keepalive: asyncio.TimerHandle | None = None
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
         """The queue of messages to send to the client. A None in the queue closes the connection."""
@@ -107,7 +116,11 @@ class Connection:
             tasks = [reader, writer, *self._tasks.values()]
             for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            try:
+                await asyncio.gather(*tasks, return_exceptions=True)
+            finally:
+                if self._keepalive is not None:
+                    self._keepalive.cancel()
         # Now that the reader has stopped, `close` waits for the client's close frame. That wait ensures that the client
         # has received the last results.
         try:
@@ -148,6 +161,8 @@ class Connection:
         job = self._jobs.get(up.job)
         if up.cancel and up.job in self._tasks:
             self._tasks[up.job].cancel()
+        elif up.job in self._live_streams:
+            self._live_streams[up.job].on_acknowledged(up.taken)
         elif job is not None:  # ignore late messages for a job that has already ended
             if up.payloads or up.withheld:
                 job.on_payloads(up.payloads, up.withheld, up.size)
@@ -187,17 +202,41 @@ class Connection:
             raise BadRequest(f"call {number} has {len(payloads)} payloads; it must have one")
         reservation.reserve_nowait(len(payloads[0]))
         if begin.stream:
-            _, results = self._client.submit_call(begin, payloads.pop())
-            async with aclosing(results):
-                async for streamed in results:
-                    reservation.hold_result(len(streamed))
-                    self._outgoing.put_nowait(wire.encode_streamed_result(number, streamed))
-                    if len(streamed) > SMALL_BYTES or self._outgoing.qsize() > _MAX_QUEUED_RESULTS:
-                        await self._outgoing.join()
+            await self._run_stream(number, begin, payloads.pop(), reservation)
             return wire.encode_end(number, None)
         result = await self._client.run_call(begin, payloads.pop())
         reservation.hold_result(len(result or b""))
         return wire.encode_call_result(number, result)
+
+    async def _run_stream(self, number: int, begin: wire.Begin, payload: bytes, reservation: Reservation) -> None:
+        runner, results = self._client.submit_call(begin, payload)
+        if not begin.again:  # otherwise a live stream only fails
+            runner.when_live(partial(self._on_live, number))
+        try:
+            async with aclosing(results):
+                async for result in results:
+                    if (writer := self._live_streams.get(number)) is not None:
+                        reservation.hold_result(writer.unread_bytes + len(result))
+                        await writer.write(result)
+                        continue
+                    reservation.hold_result(len(result))
+                    self._outgoing.put_nowait(wire.encode_streamed_results(number, [result]))
+                    if len(result) > SMALL_BYTES or self._outgoing.qsize() > _MAX_QUEUED_RESULTS:
+                        await self._outgoing.join()
+        finally:
+            if (writer := self._live_streams.pop(number, None)) is not None:
+                writer.flush()  # the last results precede the end, or the error
+
+    def _on_live(self, number: int) -> None:
+        self._live_streams[number] = LiveWriter(number, self._outgoing.put_nowait)
+        self._outgoing.put_nowait(wire.encode_live(number))
+        if self._keepalive is None:
+            self._keep_alive()
+
+    def _keep_alive(self) -> None:
+        if self._outgoing.empty():
+            self._outgoing.put_nowait(wire.KEEPALIVE)
+        self._keepalive = asyncio.get_running_loop().call_later(KEEPALIVE_S, self._keep_alive)
 
     async def _run_job(self, number: int, begin: wire.Begin, reservation: Reservation) -> None:
         job = self._jobs[number] = await self._client.start_job(number, begin, self._outgoing.put_nowait, reservation)

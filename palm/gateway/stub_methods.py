@@ -14,7 +14,10 @@ from typing import Any, NamedTuple
 from palm.core.route import Stage
 from palm.core.text.names import is_name
 from palm.errors import PalmError
+from palm.gateway.drain import Drain
 from palm.gateway.remote import RemoteClient
+from palm.messaging.jobs.async_results import AsyncResults
+from palm.messaging.jobs.job import runner_of
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.wire.gateway import SERVICE
 
@@ -49,6 +52,7 @@ def parse_method(path: str) -> StubMethod | None:
 
 async def run_method(
     client: RemoteClient,
+    drain: Drain,
     method: StubMethod,
     payload: bytes,
     time_left_s: Callable[[], float | None],
@@ -61,17 +65,20 @@ async def run_method(
     """
     if not client.known_instances(method.server):
         # The names and types of the functions are known only once the server has been found.
-        await client.call(f"{method.server}._ping", b"", timeout=_as_limit(time_left_s()))
+        with drain.interruptible():
+            await client.call(f"{method.server}._ping", b"", timeout=_as_limit(time_left_s()))
     stage = _choose_function(client, method)
     declared, limit_s = client.declared_types(stage), _as_limit(time_left_s())
     options: dict[str, Any] = {"timeout": limit_s, "deadline": limit_s, "headers": headers, "affinity": affinity}
     try:
         if declared.is_unary:
-            yield await client.call(str(stage), payload, returns=_BYTES_OR_NONE, **options) or b""
+            with drain.interruptible():
+                result = await client.call(str(stage), payload, returns=_BYTES_OR_NONE, **options)
+            yield result or b""
             return
         has_results = False
         async with aclosing(client.stream(str(stage), payload, **options)) as results:
-            async for result in results:
+            while (result := await _next_result(results, drain)) is not None:
                 has_results = True
                 yield result
         if declared.is_optional and not has_results:  # such as a `void` method in Java
@@ -79,6 +86,11 @@ async def run_method(
     except PalmError as error:
         client.forbid_retry(error, str(stage))
         raise
+
+
+async def _next_result(results: AsyncResults[bytes], drain: Drain) -> bytes | None:
+    with drain.interruptible_job(runner_of(results.job)):
+        return await anext(results, None)
 
 
 def _choose_function(client: RemoteClient, method: StubMethod) -> Stage:

@@ -18,6 +18,9 @@ from palm.wire.parsing import parse
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name
 
+KEEPALIVE = pb.Down().SerializeToString()
+"""A WebSocket message that belongs to no job. Unlike a ping, it is visible to a program in a browser."""
+
 _STATUS_TEXT_BYTES = 1_500
 _TRAILER_ERROR_BYTES = 4_200
 """The size limit for an encoded error in gRPC trailers. gRPC clients reject trailers above 8 KiB, and those 8 KiB must
@@ -49,6 +52,7 @@ class Begin(NamedTuple):
     headers: dict[str, str] | None = None
     stream: bool = False
     affinity: str | None = None
+    accepts_live: bool = False
 
 
 class Up(NamedTuple):
@@ -102,6 +106,7 @@ def _decode_begin(begin: pb.Begin) -> Begin:
         dict(zip(begin.header[::2], begin.header[1::2], strict=False)) or None,
         begin.stream,
         begin.affinity if begin.HasField("affinity") else None,
+        begin.accepts_live,
     )
 
 
@@ -160,9 +165,14 @@ def encode_call_result(job: int, result: bytes | None) -> bytes:
     return pb.Down(job=job, payload=[result or b""], over=True, none=result is None).SerializeToString()
 
 
-def encode_streamed_result(job: int, result: bytes) -> bytes:
-    """Encode one result of a streaming call for a WebSocket client."""
-    return pb.Down(job=job, payload=[result]).SerializeToString()
+def encode_streamed_results(job: int, results: Sequence[bytes]) -> bytes:
+    """Encode the next results of a streaming call for a WebSocket client."""
+    return pb.Down(job=job, payload=results).SerializeToString()
+
+
+def encode_live(job: int) -> bytes:
+    """Encode the message that tells a WebSocket client that its stream is live."""
+    return pb.Down(job=job, live=True).SerializeToString()
 
 
 def encode_end(job: int, error: PalmError | None) -> bytes:

@@ -52,7 +52,7 @@ class Up(_message.Message):
     def __init__(self, job: _Optional[int] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., payload: _Optional[_Iterable[bytes]] = ..., end: bool = ..., taken: _Optional[int] = ..., cancel: bool = ..., withheld: _Optional[int] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("route", "call", "ordered", "at_most_once", "timeout_us", "deadline_us", "trace", "session", "again", "next", "header", "stream", "affinity")
+    __slots__ = ("route", "call", "ordered", "at_most_once", "timeout_us", "deadline_us", "trace", "session", "again", "next", "header", "stream", "affinity", "accepts_live")
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
     ORDERED_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +66,7 @@ class Begin(_message.Message):
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     AFFINITY_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_LIVE_FIELD_NUMBER: _ClassVar[int]
     route: _containers.RepeatedScalarFieldContainer[str]
     call: bool
     ordered: bool
@@ -79,10 +80,11 @@ class Begin(_message.Message):
     header: _containers.RepeatedScalarFieldContainer[str]
     stream: bool
     affinity: str
-    def __init__(self, route: _Optional[_Iterable[str]] = ..., call: bool = ..., ordered: bool = ..., at_most_once: bool = ..., timeout_us: _Optional[int] = ..., deadline_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., again: _Optional[_Iterable[int]] = ..., next: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., stream: bool = ..., affinity: _Optional[str] = ...) -> None: ...
+    accepts_live: bool
+    def __init__(self, route: _Optional[_Iterable[str]] = ..., call: bool = ..., ordered: bool = ..., at_most_once: bool = ..., timeout_us: _Optional[int] = ..., deadline_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., again: _Optional[_Iterable[int]] = ..., next: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., stream: bool = ..., affinity: _Optional[str] = ..., accepts_live: bool = ...) -> None: ...
 
 class Down(_message.Message):
-    __slots__ = ("job", "demand", "sequence", "payload", "outcome", "over", "error", "reduces", "until_bytes", "none")
+    __slots__ = ("job", "demand", "sequence", "payload", "outcome", "over", "error", "reduces", "until_bytes", "none", "live")
     JOB_FIELD_NUMBER: _ClassVar[int]
     DEMAND_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +95,7 @@ class Down(_message.Message):
     REDUCES_FIELD_NUMBER: _ClassVar[int]
     UNTIL_BYTES_FIELD_NUMBER: _ClassVar[int]
     NONE_FIELD_NUMBER: _ClassVar[int]
+    LIVE_FIELD_NUMBER: _ClassVar[int]
     job: int
     demand: int
     sequence: _containers.RepeatedScalarFieldContainer[int]
@@ -103,7 +106,8 @@ class Down(_message.Message):
     reduces: bool
     until_bytes: int
     none: bool
-    def __init__(self, job: _Optional[int] = ..., demand: _Optional[int] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., outcome: _Optional[_Iterable[_Union[Outcome, str]]] = ..., over: bool = ..., error: _Optional[_Union[Error, _Mapping]] = ..., reduces: bool = ..., until_bytes: _Optional[int] = ..., none: bool = ...) -> None: ...
+    live: bool
+    def __init__(self, job: _Optional[int] = ..., demand: _Optional[int] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., outcome: _Optional[_Iterable[_Union[Outcome, str]]] = ..., over: bool = ..., error: _Optional[_Union[Error, _Mapping]] = ..., reduces: bool = ..., until_bytes: _Optional[int] = ..., none: bool = ..., live: bool = ...) -> None: ...
 
 class Results(_message.Message):
     __slots__ = ("result",)

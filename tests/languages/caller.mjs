@@ -1,5 +1,6 @@
 /** The JavaScript counterpart of Caller.java. */
 
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { globalAgent } from "node:https";
 import { createServer } from "node:net";
@@ -51,7 +52,7 @@ async function serve(socket) {
       try {
         let count = 0;
         for await (const result of client.stream(route, line, options)) {
-          print(0, result);
+          if (!print(0, result)) await once(socket, "drain");
           if (++count === limit) break;
         }
       } catch (error) {

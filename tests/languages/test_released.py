@@ -13,6 +13,9 @@ import pytest
 from palm import Client, HandlerFailed, MessageFailed
 from palm.payloads.codecs import encode_value
 from tests.gateway.conftest import gateway
+from tests.gateway.test_live_streams import TICKER
+from tests.gateway.ticker import Feed
+from tests.languages.callers import caller_process
 from tests.languages.conftest import HERE, JAVA, JAVA_COMMAND
 from tests.languages.generated_values import Generator, paths_in, replaced
 from tests.languages.test_typed import simulated_client
@@ -72,6 +75,22 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
         for mode in ("job", "calls"):
             called = subprocess.run([*caller, url, "", mode, "odd.echo"], input=b"x\n", capture_output=True, timeout=60)
             assert called.stdout.startswith(b"0 x\n"), called.stderr
+
+
+@NEWEST
+@pytest.mark.parametrize("language", ["java", "node"])
+def test_released_clients_are_refused_before_a_live_generator_runs(
+    released: Path, language: str, tmp_path: Path
+) -> None:
+    """They would keep all its results, and send it again after a failover."""
+    command = [*JAVA_COMMAND, "-cp", f"{released}/programs:{released}/library", "Caller"]
+    if language == "node":
+        command = [require("node"), f"{released}/tests/languages/caller.mjs"]
+    feed = Feed(tmp_path, 1)
+    with cluster() as deployment, caller_process(command) as callers:
+        deployment.serve(script=TICKER)
+        [error] = callers.run(gateway(deployment).url, "stream", "ticker.numbers", lines=[feed.request])
+    assert error.startswith("-1 ") and "upgrade" in error and feed.runs == 0
 
 
 @NEWEST

@@ -82,6 +82,11 @@ class AsyncResults(AsyncIterator[Result]):
             reader.drop()
 
 
+def remove_timeout(results: AsyncResults[Any]) -> None:
+    """Make the iterator wait as if it had been created without a timeout. For use by PALM's own packages."""
+    results._reader.waits.timeout = None
+
+
 async def _wait_for_item(reader: ResultReader, signal: AsyncSignal, lock: asyncio.Lock) -> Any:
     async with lock:
         return await arun_steps(reader.waits.wait_for(signal.set, reader.pop), signal)

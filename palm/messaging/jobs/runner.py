@@ -149,6 +149,7 @@ class JobRunner:
         self._streamed_results: StreamedResults | None = None
         self.is_live = False
         """Whether the job is a live stream. This is set before the first result or error is delivered."""
+        self._on_live: Callable[[], None] | None = None
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
 
@@ -166,6 +167,13 @@ class JobRunner:
         if origin is not None and origin.patience_s is not None:
             self.spec.overtime_s = STREAM_OVERTIME_S
             self.spec.deadline = int((origin.patience_s + STREAM_OVERTIME_S) * 1e9)
+
+    def when_live(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the job is known to be a live stream, before its first result. Use on the I/O thread."""
+        if self.is_live:
+            callback()
+        else:
+            self._on_live = callback
 
     def attach(self, wake: Callable[[], None], make_feed: FeedFactory | None) -> None:
         """Set the callbacks that depend on who submits the job, before the job is opened.
@@ -401,13 +409,16 @@ class JobRunner:
         if self._failure_log is not None:
             return
         if self.buffer.on_live_taken is None:
-            self.is_live = True
+            self._note_if_live()
             self.buffer.on_live_taken = LiveReading(self._world, self.engine, self.number).on_taken
         self._put(([0], [PartialResults(results)], [Status.MANY]))
 
     def _note_if_live(self) -> None:
-        if self.spec.accepts_live and self.engine is not None and self.number is not None:
-            self.is_live = self.engine.is_live(self.number)
+        if self.is_live or not self.spec.accepts_live or self.engine is None or self.number is None:
+            return
+        self.is_live = self.engine.is_live(self.number)
+        if self.is_live and self._on_live is not None and not self.is_abandoned:
+            self._on_live()
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
         if self.buffer.put(chunk, in_order) and self.engine is not None:

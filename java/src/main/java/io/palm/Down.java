@@ -23,6 +23,8 @@ final class Down {
     boolean hasReduction;
     /** The total number of payload bytes that the job may send on this connection, or 0 for no limit. */
     long untilBytes;
+    /** Whether this message announces that the stream is live. */
+    boolean isLive;
 
     Down(byte[] data) {
         Reader down = new Reader(data, 0, data.length);
@@ -38,6 +40,7 @@ final class Down {
                 case 8 -> hasReduction = down.number() != 0;
                 case 9 -> untilBytes = down.number();
                 case 10 -> isNone = down.number() != 0;
+                case 11 -> isLive = down.number() != 0;
                 default -> { } // added by a later release
             }
         }

@@ -3,13 +3,15 @@ package io.palm;
 import io.palm.Wire.Writer;
 import java.util.concurrent.TimeUnit;
 
-/** A single message, which is sent again after a gateway failover. Subclasses deliver its results. */
+/** A single message, which is sent again after a gateway failover unless it is live. Subclasses deliver its results. */
 abstract class GatewayCall extends Gateways.Exchange {
     private final Writer begin;
     private final byte[] payload;
     private final long timeoutNanos;
     private boolean hasBegun;
     private boolean wasSent;
+    /** The number of a live stream's batches that have been consumed since the last report to the gateway. */
+    private int taken;
     volatile boolean isCancelled;
 
     GatewayCall(Writer begin, byte[] payload, Options options) {
@@ -30,6 +32,12 @@ abstract class GatewayCall extends Gateways.Exchange {
         gateways.remove(this);
     }
 
+    /** Lets the gateway send more results of a live stream. The caller must hold the lock. */
+    final void acknowledge(Gateways gateways) {
+        taken++;
+        gateways.schedule(this);
+    }
+
     @Override
     void onConnected() {
         hasBegun = false;
@@ -48,7 +56,9 @@ abstract class GatewayCall extends Gateways.Exchange {
             hasBegun = false;
             return needsCancel ? up.flag(6, true) : null;
         } else if (hasBegun) {
-            return null;
+            int count = taken;
+            taken = 0;
+            return count > 0 ? up.number(5, count) : null;
         }
         Writer fields = new Writer().fields(begin);
         if (wasSent) {

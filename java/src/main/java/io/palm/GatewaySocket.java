@@ -48,6 +48,8 @@ final class GatewaySocket implements AutoCloseable {
     private static final int CONNECT_TIMEOUT_MS = 5_000;
     /** Gateways send a ping every 20 s. */
     private static final int READ_TIMEOUT_MS = 45_000;
+    /** Gateways send two messages a second once a connection has had a live stream. */
+    private static final int LIVE_READ_TIMEOUT_MS = 4_000;
     private static final int MAX_RESPONSE_HEAD_BYTES = 1 << 16;
 
     private static final int BINARY = 2;
@@ -152,6 +154,11 @@ final class GatewaySocket implements AutoCloseable {
                 }
             }
         }
+    }
+
+    /** Makes {@link #read} give up sooner on a silent gateway, because a live stream has no other timeout. */
+    void expectKeepalives() throws IOException {
+        socket.setSoTimeout(LIVE_READ_TIMEOUT_MS);
     }
 
     /** Sends a message. Blocks for as long as the peer is not reading. */

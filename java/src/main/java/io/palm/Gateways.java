@@ -19,6 +19,8 @@ final class Gateways {
         long number;
         /** The {@link System#nanoTime} at which this job or call stops waiting for a gateway. */
         long expiresAt;
+        /** Whether this is a live stream, which never expires here, and ends with its connection. */
+        boolean isLive;
 
         /** Called on a new connection, whose gateway does not know this job or call yet. */
         abstract void onConnected();
@@ -222,7 +224,11 @@ final class Gateways {
         });
         try {
             while (true) {
-                onMessage(opened, new Down(opened.socket.read()));
+                Down down = new Down(opened.socket.read());
+                if (down.isLive) {
+                    opened.socket.expectKeepalives();
+                }
+                onMessage(opened, down);
             }
         } catch (GatewaySocket.Closed closed) {
             withLock(() -> {
@@ -252,7 +258,7 @@ final class Gateways {
     private void failExpired() {
         long now = System.nanoTime();
         for (Exchange exchange : new ArrayList<>(open.values())) {
-            if (now - exchange.expiresAt > 0) {
+            if (!exchange.isLive && now - exchange.expiresAt > 0) {
                 open.remove(exchange.number);
                 exchange.fail(new PalmException.WaitTimeout(
                     connection == null ? "no gateway answers: " + lastError : "the gateway does not respond: " + connection.url, false));
@@ -271,7 +277,18 @@ final class Gateways {
             connection = null;
             lastError = lost.url + ": " + reason;
             lost.socket.close();
+            failLiveStreams();
             open.values().forEach(Exchange::onDisconnected);
+        }
+    }
+
+    private void failLiveStreams() {
+        for (Exchange exchange : new ArrayList<>(open.values())) {
+            if (exchange.isLive) {
+                open.remove(exchange.number);
+                exchange.fail(new PalmException.FateUnknown(
+                    "the live stream lost its gateway, and is never repeated: start a new one (" + lastError + ")", false));
+            }
         }
     }
 

@@ -1,0 +1,66 @@
+"""Sends the results of a live stream to a WebSocket client, only as fast as that client's program consumes them.
+
+The socket's own backpressure would stall the other jobs and calls that share it, so each stream has a window. While it
+is full, the gateway does not read the stream, and the generator soon waits at its `yield`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from palm.errors import BadRequest
+from palm.wire.gateway import encode_streamed_results
+
+WINDOW_RESULTS = 4_096
+WINDOW_BYTES = 2 << 20
+"""The limits on the results that a client has not consumed yet. The last result may exceed them."""
+
+BATCH_BYTES = 1 << 16
+"""The size at which a batch is sent, even if more results are ready."""
+
+
+class LiveWriter:
+    """The window of one live stream. Results that are ready in the same turn of the event loop share a message."""
+
+    def __init__(self, number: int, send: Callable[[bytes], None]) -> None:
+        self._number = number
+        self._send = send
+        self._batch: list[bytes] = []
+        self._batch_bytes = 0
+        self._unacknowledged: deque[tuple[int, int]] = deque()
+        """The number of results and of bytes in each batch that has been sent."""
+        self._unread_results = 0
+        self.unread_bytes = 0
+        self._acknowledged = asyncio.Event()
+
+    async def write(self, result: bytes) -> None:
+        """Queue a result, and wait until there is room for another."""
+        if not self._batch:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._batch.append(result)
+        self._batch_bytes += len(result)
+        self._unread_results += 1
+        self.unread_bytes += len(result)
+        if self._batch_bytes >= BATCH_BYTES:
+            self.flush()
+        while self._unread_results >= WINDOW_RESULTS or self.unread_bytes >= WINDOW_BYTES:
+            self._acknowledged.clear()
+            await self._acknowledged.wait()
+
+    def flush(self) -> None:
+        if self._batch:
+            self._send(encode_streamed_results(self._number, self._batch))
+            self._unacknowledged.append((len(self._batch), self._batch_bytes))
+            self._batch, self._batch_bytes = [], 0
+
+    def on_acknowledged(self, batches: int) -> None:
+        """Record that the client has consumed its oldest batches. Raises BadRequest if it does not have that many."""
+        if batches > len(self._unacknowledged):
+            raise BadRequest(f"call {self._number}: more results were acknowledged than were sent")
+        for _ in range(batches):
+            count, size_bytes = self._unacknowledged.popleft()
+            self._unread_results -= count
+            self.unread_bytes -= size_bytes
+        self._acknowledged.set()
