@@ -17,7 +17,7 @@ import msgspec
 
 from palm.payloads.flat_types import flat_type
 from palm.payloads.pydantic.codec import wants_pydantic
-from palm.payloads.values import ValueCodec, check_finite, nested_hints
+from palm.payloads.values import ValueCodec, check_finite, nested_hints, time_class
 
 _write = msgspec.json.Encoder().encode
 
@@ -29,7 +29,7 @@ class CollectedValues:
 
     def __init__(self, hint: Any, codec: ValueCodec) -> None:
         self._codec = codec
-        self._read = msgspec.json.Decoder(hint).decode
+        self._read = msgspec.json.Decoder(hint, dec_hook=_read_simulated_time).decode
         self._is_complete = _completeness_check(hint)
         self._has_optional_floats = any(_is_optional(part) and float in get_args(part) for part in nested_hints(hint))
 
@@ -115,6 +115,11 @@ def _dataclass_check(cls: Any) -> _Check | None:
 
 def _are_items_complete(checks: list[_Check | None], items: tuple[Any, ...]) -> bool:
     return all(check is None or check(item) for check, item in zip(checks, items, strict=True))
+
+
+def _read_simulated_time(cls: type, text: Any) -> Any:
+    """Decode the simulator's `date` or `datetime`, the only flat types that msgspec does not know."""
+    return msgspec.convert(text, time_class(cls))
 
 
 def _is_optional(hint: Any) -> bool:

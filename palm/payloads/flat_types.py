@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from operator import countOf
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from palm.core.limits import MAX_JSON_RATIO
@@ -65,11 +65,20 @@ class FlatType(NamedTuple):
         choices: The values of a literal.
     """
 
-    hint: Any
     cls: type
     is_optional: bool
     item: FlatType | None = None
     choices: tuple[Any, ...] = ()
+
+    @property
+    def hint(self) -> Any:
+        """A hint that msgspec decodes without a hook."""
+        hint: Any = self.cls
+        if self.item is not None:
+            hint = GenericAlias(list, self.item.hint)
+        elif self.choices:
+            hint = Literal[self.choices]
+        return hint | None if self.is_optional else hint
 
     @property
     def scalar_class(self) -> type:
@@ -90,12 +99,15 @@ def flat_type(hint: Any) -> FlatType | None:
     arguments = get_args(member)
     if get_origin(member) is list and len(arguments) == 1:
         item = flat_type(arguments[0])
-        return FlatType(hint, list, is_optional, item) if item and not item.item else None
+        return FlatType(list, is_optional, item) if item and not item.item else None
     if get_origin(member) is Literal and _are_plain_choices(arguments):
-        return FlatType(hint, type(arguments[0]), is_optional, choices=arguments)
-    if isinstance(member, type) and (_is_scalar(member) or _is_plain_enum(member)):
-        return FlatType(hint, member, is_optional)
-    return None
+        return FlatType(type(arguments[0]), is_optional, choices=arguments)
+    if not isinstance(member, type):
+        return None
+    if _name_of(member) in _SCALARS:
+        # The simulator's `date` and `datetime` have the names of the real classes, and create instances of those.
+        return FlatType(time_class(member) or member, is_optional)
+    return FlatType(member, is_optional) if _is_plain_enum(member) else None
 
 
 def is_vector(value: Any) -> bool:
@@ -212,11 +224,6 @@ def _list_conditions(item: FlatType, variable: str, max_chars: int | None, scope
     check = _check_of(item, f"{variable}_item", max_chars, scope)
     exec(_ITEMS_SOURCE.format(variable=variable, check=check), scope)
     return [f"len({variable}) <= {max_items}", f"{variable}_has_valid_items({variable})"]
-
-
-def _is_scalar(cls: type) -> bool:
-    is_simulated = time_class(cls) not in (None, cls)  # it has the name of the real class, but needs a decoding hook
-    return _name_of(cls) in _SCALARS and not is_simulated
 
 
 def _name_of(cls: type) -> str:

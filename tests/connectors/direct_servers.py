@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 
 import palm
@@ -89,6 +89,41 @@ class Shop(palm.RegisteredServer):
     def slow(self, order: Order) -> Invoice:
         time.sleep(0.005)
         return Invoice(order.id, 0.0, None, self.message.id)
+
+
+@dataclass
+class Payment:
+    id: int
+    quantity: int
+    day: date
+    amount: Decimal | None
+
+
+class Payments(palm.RegisteredServer):
+    """Its rows need decoding, and its results are flat."""
+
+    def settle(self, payment: Payment) -> Payment | None:
+        return self._settle(payment.id, payment.quantity, payment.day, payment.amount)
+
+    @palm.rpc
+    def arguments(self, id: int, quantity: int, day: date, amount: Decimal | None = None) -> Payment | None:
+        return self._settle(id, quantity, day, amount)
+
+    def instalments(self, payment: Payment) -> Iterator[Payment]:
+        for number in range(payment.id % 3):
+            quantity = payment.quantity if number else 0  # so that an ordinary result comes before an odd one
+            if instalment := self._settle(payment.id, quantity, payment.day, payment.amount):
+                yield instalment
+
+    def _settle(self, id: int, quantity: int, day: date, amount: Decimal | None) -> Payment | None:
+        if quantity == RAISES and not os.path.exists(self.message.headers.get("fixed", "")):
+            raise ValueError(f"payment {id} is unlucky")
+        if quantity == DROPPED:
+            return None
+        if quantity == ODD:
+            odd = [(day, Decimal("NaN")), (day, 3), ("2024-01-02", amount), ("soon", amount), (None, amount)]
+            return Payment(id, quantity, *odd[id % len(odd)])
+        return Payment(id, quantity, day + timedelta(quantity), amount and amount * quantity)
 
 
 def total_of(customer: str, ids: str) -> Total | None:

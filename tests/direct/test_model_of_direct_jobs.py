@@ -16,6 +16,8 @@ import threading
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -27,6 +29,8 @@ import pytest
 from palm import Client, Files
 from palm.connectors.files.source import chunks
 from palm.direct.client import plan, sizing
+from palm.direct.worker.flat_rows import FlatRunner
+from palm.direct.worker.sink_files import SinkFiles
 from palm.errors import HandlerFailed
 from palm.payloads.table_codec import STREAM_PREFIX
 from palm.testing import Simulation
@@ -34,6 +38,7 @@ from tests.connectors import direct_servers as servers
 from tests.connectors.test_failing_requests import running_store  # noqa: F401  # a fixture
 from tests.direct import table_servers
 from tests.direct.buckets import ROOT, object_store
+from tests.direct.fast_path import take_fast_path
 from tests.support.cluster import cluster, wait_until
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -76,8 +81,10 @@ ROUTES = {
         ["ledgers.rows", "ledgers.plain"],
     ],
 }
+TYPED_ROUTES = ["payments.settle", "payments.arguments", "payments.instalments"]
 SINKS = [*["{id}.parquet"] * 3, "{id}.jsonl", "{id}.csv.gz", "all.csv", "all.parquet", "all.jsonl"]
 SERVERS = {"shop": servers.Shop, "totals": servers.Totals, "lists": servers.Lists, "ledgers": table_servers.Ledgers}
+SIMULATED_SERVERS = SERVERS | {"payments": servers.Payments}
 names = count()
 
 
@@ -106,7 +113,7 @@ class Case:
             )
             outputs = [read_folder(f"{out}/{index}", **storage) for index in range(len(sinks))]
             seen.append((client.named_jobs.info(name).ledger, failures, outputs, raised))
-            if "shop." in str(self.route) or "ledgers." in str(self.route):
+            if any(server in str(self.route) for server in ("shop.", "payments.", "ledgers.")):
                 client.named_jobs.retry(name)
                 headers |= {"fixed": "/"}
         return seen
@@ -145,10 +152,14 @@ def read_folder(url, storage_options=None):
 
 
 def generate_case(rng, kind):
-    route, files, ids = rng.choice(ROUTES[kind]), {}, count()
+    """`kind` is a key of `ROUTES`, or one of `TYPED_ROUTES`."""
+    route = kind if kind in TYPED_ROUTES else rng.choice(ROUTES[kind])
+    files, ids = {}, count()
     for number in range(rng.choice([1, 1, 2, 5])):
         is_plain = rng.random() < 0.4
         rows = [generate_row(rng, next(ids), is_plain) for _ in range(rng.choice([1, 9, 60, 150]))]
+        if kind in TYPED_ROUTES:
+            rows = [as_payment(rng, row) for row in rows]
         suffix = rng.choice([".csv", ".csv", ".csv", ".csv.gz", ".tsv", ".jsonl", ".parquet"])
         if kind == "tables" and (route == "ledgers.parse" or rng.random() < 0.5):
             suffix = ".parquet"
@@ -159,7 +170,12 @@ def generate_case(rng, kind):
     options = {"chunk": rng.choice([1, 7])} if route == "shop.count" else {}
     if kind == "tables":
         options = {"chunk": rng.choice([4, 7] if route == "ledgers.parse" else [None, None, 4, 7, 40])}
-    return Case(files, route, rng.sample(SINKS, rng.choice([1, 1, 1, 2])), options)
+    sinks = rng.sample(SINKS, rng.choice([1, 1, 1, 2]))
+    if kind in TYPED_ROUTES:  # results skip JSON only for a Parquet folder, and only if none in their batch is odd
+        sinks[0] = "{id}.parquet"
+        rows = [as_payment(rng, {"id": next(ids), "quantity": 2}) for _ in range(80)]
+        files["plain.csv"] = encode_file(rng, rows, ".csv", True)
+    return Case(files, route, sinks, options)
 
 
 def generate_row(rng, id, is_plain):
@@ -170,16 +186,22 @@ def generate_row(rng, id, is_plain):
     return {"id": id, "customer": f"c{rng.randrange(12)}", "quantity": quantity, "price": price, "note": note}
 
 
+def as_payment(rng, row):
+    day = rng.choice([date(2024, 2, 29), date(1900, 1, 1)])
+    amount = rng.choice([Decimal("19.99"), Decimal("0.50"), Decimal(-3), None])
+    return {"id": row["id"], "quantity": row["quantity"], "day": day, "amount": amount}
+
+
 def encode_file(rng, rows, suffix, is_plain):
     if suffix == ".parquet":
         pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), file := io.BytesIO(), row_group_size=25)
         return file.getvalue()
     if suffix == ".jsonl":
-        lines = [json.dumps(row) + "\n" for row in rows]
+        lines = [json.dumps(row, default=str) + "\n" for row in rows]
     else:
         delimiter, ending, lines = "\t" if suffix == ".tsv" else rng.choice(",,;"), rng.choice(["\n", "\r\n"]), []
         for row in [list(rows[0]), *(row.values() for row in rows)]:
-            cells = [str(cell).replace(".", ",") if delimiter == ";" else cell for cell in row]
+            cells = [str(cell).replace(".", ",") if delimiter == ";" and cell else cell for cell in row]
             csv.writer(text := io.StringIO(), delimiter=delimiter, lineterminator="\r\n").writerow(cells)
             lines.append(text.getvalue().removesuffix("\r\n") + ending)
     for _ in range(0 if is_plain or len(lines) < 60 else rng.choice([0, 1, 4])):
@@ -221,6 +243,28 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
     compare_in_simulator(kind, seed, None)
 
 
+@pytest.mark.reaches("a fault", "failures", "rows by column", "rows one by one", "results without JSON")
+@pytest.mark.parametrize("route", TYPED_ROUTES)
+@random_examples(3)
+def test_fast_path_for_typed_rows_equals_the_ordinary_job_in_the_simulator(route, seed):
+    run_rows, add_flat = FlatRunner._run, SinkFiles.add_flat
+
+    def observed_run(self, runner, *arguments):
+        reach("rows by column" if runner is vars(self).get("_column_runner") else "rows one by one")
+        return run_rows(self, runner, *arguments)
+
+    def observed_add(*arguments):
+        if is_added := add_flat(*arguments):
+            reach("results without JSON")
+        return is_added
+
+    with pytest.MonkeyPatch.context() as patch:
+        take_fast_path(patch)
+        patch.setattr(FlatRunner, "_run", observed_run)
+        patch.setattr(SinkFiles, "add_flat", observed_add)
+        compare_in_simulator(route, seed, None)
+
+
 @pytest.mark.reaches("a fault")
 @pytest.mark.parametrize("kind", ["rows", "reduction", "tables"])
 @random_examples(2)
@@ -249,7 +293,7 @@ def compare_in_simulator(kind, seed, bucket):
             patch.setattr(f"palm.direct.worker.{constant}", value)
         root = bucket or sim.folder
         write_input(case, root)
-        sim.serve(SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[root])
+        sim.serve(SIMULATED_SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[root])
         supervise(sim, name, instances)
         client = sim.client()
         expected = case.run(client, root, direct=False)
