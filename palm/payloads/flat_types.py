@@ -163,21 +163,37 @@ def compile_checks(
     if max_bytes is not None and record_fields:
         free_bytes = max_bytes - sum(_VALUE_BYTES + len(name.encode()) for name in record_fields)
         max_chars = free_bytes // (MAX_JSON_RATIO * len(record_fields))
-        checks.append(str(free_bytes > 0))
+        if free_bytes <= 0:  # no record fits
+            checks.append("False")
     for index, (name, field) in enumerate(record_fields.items()):
         variable = f"field_{index}"  # the field's own name could hide one that the template uses
         extractions.append(f"{variable} = {read.format(name)}")
         checks.append(_check_of(field, variable, max_chars, scope))
         must_copy = field.item and max_bytes is not None
         values.append(f"None if {variable} is None else {variable}.copy()" if must_copy else variable)
-    source = template.format(
-        extractions="; ".join(extractions) or "pass",
-        checks=" and ".join(checks) or "False",
+    source = fill_template(
+        template,
+        extractions="\n".join(extractions) or "pass",
+        checks=_conjunction(checks or ["False"]),
         values=", ".join(values) or "None",
         **parts,
     )
     exec(source, scope)
     return scope["generated"]
+
+
+def fill_template(template: str, **parts: str) -> str:
+    """Like `str.format`, but all lines of a part get the indentation of the line on which it begins."""
+    lines = []
+    for line in template.splitlines():
+        indentation = line.removesuffix(line.lstrip())
+        lines.append(line.format(**parts).replace("\n", f"\n{indentation}"))
+    return "\n".join(lines)
+
+
+def _conjunction(conditions: list[str]) -> str:
+    """Return an expression that is true if all conditions are, with each on a line of its own."""
+    return "(\n    " + "\n    and ".join(conditions) + "\n)"
 
 
 _ITEMS_SOURCE = """

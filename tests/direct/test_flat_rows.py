@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from itertools import cycle
+from textwrap import indent
 from uuid import UUID
 
 import pyarrow.parquet
@@ -15,9 +17,10 @@ import pytest
 import palm
 from palm import Files
 from palm.direct.worker import attempt, block_size, flat_rows, outputs, ranges
-from palm.direct.worker.flat_functions import FlatFunction
+from palm.payloads import flat_types
 from palm.runtime.client.observer import observe
 from palm.runtime.scheduler import Scheduler
+from tests.direct.fast_path import take_fast_path
 from tests.direct.test_direct_jobs import rows_in, write_orders
 from tests.direct.test_interrupting import interrupt
 from tests.direct.test_monitoring import watch
@@ -156,7 +159,7 @@ def bypassed(monkeypatch):
         sizes.append(len(rows.lines))
         return run(self, runner, rows, *others)
 
-    monkeypatch.setattr(FlatFunction, "wrap_method", lambda self, wrap: None)
+    take_fast_path(monkeypatch)
     monkeypatch.setattr(flat_rows.FlatRunner, "_run", observed)
     return sizes
 
@@ -266,3 +269,32 @@ def test_row_that_an_interrupted_job_gives_up_is_cancelled(sim, function):
     interrupt(sim, f"api.{function}", 5)
 
     assert sim.client().call("api.echo", b"free", deadline=5) == b"free"
+
+
+@dataclass
+class Sale:
+    id: int
+    day: date
+
+
+class Sales(palm.RegisteredServer):
+    def copy(self, sale: Sale) -> Sale:
+        return sale
+
+
+def test_docstring_shows_the_code_that_is_generated(sim, monkeypatch):
+    sources = []
+
+    def observed(source, scope):
+        sources.append(indent(source, "    "))
+        exec(source, scope)
+
+    take_fast_path(monkeypatch)
+    sim.serve(Sales, name="sales", allow_files=[sim.folder])
+    (sim.folder / "in.csv").write_text("id,day\n1,2024-01-02\n")
+    monkeypatch.setattr(flat_types, "exec", observed, raising=False)
+
+    sim.client().run("job", Files(sim.folder / "in.csv"), "sales.copy", direct=True)
+
+    [source] = [source for source in sources if "current_columns" in source]
+    assert source in flat_rows.__doc__

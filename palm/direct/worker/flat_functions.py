@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 from palm.connectors.files.formats.block import ColumnRows
 from palm.direct.worker.ranges import Rows
 from palm.payloads.codecs import remove_from_union, result_hint
-from palm.payloads.flat_types import JSON_CLASSES, Fields, dataclass_fields, flat_fields
+from palm.payloads.flat_types import JSON_CLASSES, Fields, dataclass_fields, fill_template, flat_fields
 from palm.payloads.pydantic.codec import wants_pydantic
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import options_of
@@ -101,7 +101,7 @@ class FlatFunction:
         if self._is_rpc:
             arguments = [f"{name}={cell}" for name, cell in zip(self.payload_fields, cells, strict=True)]
             return f"value = rpc_method({', '.join(arguments)})"
-        return f"row = new(Payload); {self._assignments(cells)}; value = method(row)"
+        return "\n".join(["row = new(Payload)", self._assignments(cells), "value = method(row)"])
 
     def scope(self) -> dict[str, Any]:
         scope: dict[str, Any] = {"method": self.method, "rpc_method": self._rpc_method}
@@ -162,7 +162,7 @@ class FlatFunction:
         """Takes a column for each field, and yields the objects. Like msgspec, it does not call `__init__`."""
         cells = [f"cell_{index}" for index in range(len(self.payload_fields))]
         scope = self.scope()
-        exec(_PAYLOADS_SOURCE.format(cells=", ".join(cells), assignments=self._assignments(cells)), scope)
+        exec(fill_template(_PAYLOADS_SOURCE, cells=", ".join(cells), assignments=self._assignments(cells)), scope)
         return scope["payloads"]  # type: ignore[no-any-return]  # generated
 
     def _assignments(self, cells: list[str]) -> str:
@@ -171,7 +171,7 @@ class FlatFunction:
         statements = []
         for name, cell in zip(self.payload_fields, cells, strict=True):
             statements.append(f"store(row, {name!r}, {cell})" if is_frozen else f"row.{name} = {cell}")
-        return "; ".join(statements)
+        return "\n".join(statements)
 
 
 def _classes_in(records: ColumnRows, name: str) -> set[type]:

@@ -1,7 +1,46 @@
 """Calls a flat function for the rows of a split, and keeps the fields of its flat results without encoding them.
 
-Any other result is encoded in the ordinary way. The code for one row is generated, because a loop over its fields
-would take longer than the rest of the job.
+The code for one row is generated, because a loop over its fields would take longer than the rest of the job. Take this
+function:
+
+    @dataclass
+    class Sale:
+        id: int
+        day: date
+
+    def copy(self, sale: Sale) -> Sale: ...
+
+If the rows are held by column, `payload` is the index of a row, and the generated code is:
+
+    def generated(payload):
+        column_0, column_1, = current_columns
+        row = new(Payload)
+        row.id = column_0[payload]
+        row.day = column_1[payload]
+        value = method(row)
+        if type(value) is Result:
+            record = value
+            try:
+                field_0 = record.id
+                field_1 = record.day
+                if (
+                    (type(field_0) is field_0_class and field_0.bit_length() < 64)
+                    and (type(field_1) is field_1_class)
+                ):
+                    kept[0] = (field_0, field_1,)
+                    return KEPT
+            except AttributeError:  # a field has been deleted
+                pass
+        elif type(value) is GeneratorType and Result is not None:
+            return keep_yielded(value)
+        elif value is None:
+            kept[0] = ()
+            return KEPT
+        return encode(value)
+
+`Payload` and `Result` are both `Sale` here. The caller expects bytes, so the fields are left in `kept`, and `KEPT`
+stands for them. `keep_yielded` does the same for each result of a generator. A result that fails a check may still be
+valid, so it is encoded in the ordinary way, which also words any error.
 """
 
 from __future__ import annotations
@@ -41,28 +80,35 @@ def generated(payload):
             if {checks}:
                 kept[0] = ({values},)
                 return KEPT
-        except AttributeError:
+        except AttributeError:  # a field has been deleted
             pass
     elif type(value) is GeneratorType and Result is not None:
-        cells = []
-        for record in value:
-            try:
-                if type(record) is Result and len(cells) < max_cells and not is_cancelled():
-                    {extractions}
-                    if {checks}:
-                        cells += ({values},)
-                        del record
-                        continue
-            except AttributeError:
-                pass
-            return encode_rest(cells, record, value)
-        kept[0] = cells
-        return KEPT
+        return keep_yielded(value)
     elif value is None:
         kept[0] = ()
         return KEPT
     return encode(value)
 """
+
+_GENERATOR_SOURCE = """
+def generated(generator):
+    cells = []
+    for record in generator:
+        try:
+            if type(record) is Result and len(cells) < max_cells and not is_cancelled():
+                {extractions}
+                if {checks}:
+                    cells += ({values},)
+                    del record  # it may refer to a buffer that the generator is about to close
+                    continue
+        except AttributeError:
+            pass
+        # A row's results are either all kept or all encoded, so that they stay in order.
+        return encode_rest(cells, record, generator)
+    kept[0] = cells
+    return KEPT
+"""
+"""The template of `keep_yielded`."""
 
 _KEPT = bytes(bytearray(b"kept"))
 """Stands for results whose fields have been kept. No function can return this very object."""
@@ -131,8 +177,9 @@ class FlatRunner:
     @cached_property
     def _column_runner(self) -> Runner:
         columns = [f"column_{index}" for index in range(len(self._flat.payload_fields))]
+        unpacking = f"{', '.join(columns)}, = current_columns"
         call = self._flat.call_source([f"{column}[payload]" for column in columns])
-        return self._runner_for(f"{', '.join(columns)}, = current_columns; {call}")
+        return self._runner_for(f"{unpacking}\n{call}")
 
     @cached_property
     def _record_runner(self) -> Runner:
@@ -158,6 +205,7 @@ class FlatRunner:
             "kept": self._kept,
             "max_cells": max_results * len(flat.result_fields),
         }
+        scope["keep_yielded"] = compile_checks(_GENERATOR_SOURCE, flat.result_fields, scope, max_bytes=max_bytes)
         function = compile_checks(_CALL_SOURCE, flat.result_fields, scope, max_bytes=max_bytes, call=call)
         options = options_of(instance.functions[self._name])
         begins = instance.invoker.context.begins
