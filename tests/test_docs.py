@@ -114,6 +114,7 @@ RUN = [
     "tables",
     "from-pylm",
     "from-celery-dask-ray",
+    "from-beam-spark",
 ]
 """Pages whose `python` blocks are run in order, in one namespace. Blocks marked `py` are only compiled."""
 

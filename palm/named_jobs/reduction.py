@@ -49,14 +49,18 @@ class _NewOutcomes:
         self.errors: list[PalmError] = []
         self.has_keyless_error = False
         self.form = segment.form
-        for key, ending in zip(segment.emitted_keys, segment.emitted, strict=True):
+        keys, endings = segment.emitted_keys, segment.emitted
+        # A later stage can fail for only some of the rows that `finish` has yielded for a key. The next run repeats
+        # whole keys, so none of that key's rows may be committed now.
+        failed_keys = {key for key, ending in zip(keys, endings, strict=True) if isinstance(ending, PalmError)}
+        for key, ending in zip(keys, endings, strict=True):
             if key in committed_keys:
                 continue
             self.keys.append(key)
             if isinstance(ending, PalmError):
                 self.errors.append(ending)
                 self.has_keyless_error |= key is None
-            elif key is not None:
+            elif key is not None and key not in failed_keys:
                 self.succeeded_keys.append(key)
                 self.results += results_of(ending)
 

@@ -7,13 +7,13 @@ results can be joined into one payload without being decoded.
 from __future__ import annotations
 
 from contextlib import suppress
-from itertools import accumulate, chain, filterfalse, pairwise, repeat
+from itertools import accumulate, chain, filterfalse, islice, pairwise, repeat
 from typing import Any, Sequence
 
 from palm.core.message import Failure
 from palm.core.reduction.folding import MAX_KEYS, PartialResult
 from palm.core.reduction.keys import encoding_and_identity
-from palm.core.reduction.tables import PARTITIONS, Table, TableCodec
+from palm.core.reduction.tables import PARTITIONS, FinishedKeys, Table, TableCodec
 from palm.errors import BadFrame
 from palm.wire.columns import Columns, decode_columns, has_columns
 from palm.wire.failure import encode_failure
@@ -23,6 +23,9 @@ from palm.wire.parsing import parse
 
 FINISH = Fold(finish=True).SerializeToString()
 """Precedes a table whose keys are to be finished, and the table of their results."""
+
+TAKES_ROWS = Fold(takes_rows=True).SerializeToString()
+"""Follows `FINISH` in the requests of a client after 0.10.0."""
 
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
 _INDEX_TAG = _INDEX.rstrip(b"\0")
@@ -43,6 +46,24 @@ def encode_table(table: Table) -> bytes:
         identities=_encode_identities(table.identities),
         failed_identities=_encode_identities(failed.identities),
     ).SerializeToString()
+
+
+def encode_finished(finished: FinishedKeys) -> bytes:
+    """Encode the results of `finish`. A key is written once, however many rows it has."""
+    table = finished.table
+    later_rows: list[bytes] = []
+    counts: list[int] = []
+    if any(finished.later_rows):
+        later_rows = list(chain.from_iterable(finished.later_rows))
+        counts = [
+            len(rows) for rows, has_failed in zip(finished.later_rows, table.failed, strict=True) if not has_failed
+        ]
+    rest = Fold(later_rows=later_rows, later_row_counts=counts, unfinished=finished.unfinished)
+    return encode_table(table) + rest.SerializeToString()
+
+
+def count_unfinished(answer: bytes) -> int:
+    return _parse(answer).unfinished
 
 
 def encode_partial(partial: PartialResult) -> bytes:
@@ -75,7 +96,12 @@ def decode_tables(raw: bytes) -> Table:
     table.keys += fold.failed_key
     table.values += fold.failure
     table.firsts += fold.failed_first
-    return table
+    if not fold.later_rows:
+        return table
+    rows = iter(fold.later_rows)
+    later_rows = [list(islice(rows, count)) for count in fold.later_row_counts]
+    later_rows += [[] for _ in fold.failed_key]
+    return FinishedKeys(table, later_rows).rows()
 
 
 def join_tables(tables: list[bytes]) -> bytes:
@@ -136,6 +162,8 @@ TABLE_CODEC = TableCodec(
     ENDS_IN_MAP_REDUCE,
     FINISHES,
     FINISH,
+    TAKES_ROWS,
+    count_unfinished,
 )
 
 
@@ -168,6 +196,8 @@ def _parse_table(raw: bytes) -> Fold:
     keys, failed = len(fold.key), len(fold.failed_key)
     if not len(fold.value) == len(fold.first) == keys or not len(fold.failure) == len(fold.failed_first) == failed:
         raise BadFrame("the lists of keys and values in a partial result differ in length")
+    if fold.later_rows and (len(fold.later_row_counts) != keys or sum(fold.later_row_counts) != len(fold.later_rows)):
+        raise BadFrame("the counts of rows in the results of finish do not match the keys and the rows")
     if any(len(table.identity) not in (0, table.count) for table in (*fold.identities, *fold.failed_identities)):
         raise BadFrame("the lists of keys and identities in a partial result differ in length")
     return fold

@@ -227,6 +227,11 @@ LARGE_RESULTS_ARE_STREAMED = Difference(
     "0.10.0 held back a result of over 64 KiB and all later ones, so a feed that does not end delivered nothing more.",
     ("tests/server/test_stream.py::test_large_result_and_later_ones_arrive_at_the_end",),
 )
+FINISH_MAY_YIELD = Difference(
+    "finish may yield",
+    "0.10.0 refused to start a server whose `finish` was a generator, and its error for an async one said so too.",
+    ("tests/server/test_map_reduce_finish.py::test_unusable_finish_is_refused_at_startup",),
+)
 
 ACCEPTED = (
     LARGE_RESULTS_ARE_STREAMED,
@@ -267,4 +272,5 @@ ACCEPTED = (
     ERRORS_APPEAR_AT_ONCE,
     UNAUTHORIZED_HAS_A_CHALLENGE,
     DETAILS_ARE_LIKE_RESULTS,
+    FINISH_MAY_YIELD,
 )

@@ -1,4 +1,4 @@
-"""The option `finish` turns each key of a map-reduce into one result, on the workers."""
+"""The option `finish` turns each key of a map-reduce into its result, on the workers."""
 
 import pickle
 import time
@@ -139,8 +139,7 @@ def unencodable(key, value) -> memoryview: ...
         (Plain, "only for a MapReduceServer"),
         (finishing("average"), "must take a key and its value"),
         (finishing(lambda pair: pair), "must take a key and its value"),
-        (finishing(awaits), "cannot be async or yield"),
-        (finishing(lambda key, value: (yield key)), "cannot be async or yield"),
+        (finishing(awaits), "cannot be async"),
         (finishing(unencodable), "the return hint of finish"),
     ],
 )

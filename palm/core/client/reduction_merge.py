@@ -155,24 +155,35 @@ class PartitionMerge:
 
 
 class TableFinish:
-    """Has a map-reduce's workers apply `finish` to a merged table. It is used like a `TableMerge` with one step."""
+    """Has a map-reduce's workers apply `finish` to a merged table. It is used like a `TableMerge`.
+
+    Only a worker can know how large the results of a key are. It answers as soon as it has enough of them for one
+    message, and the keys that it has not reached are divided again in the next step.
+    """
 
     def __init__(self, tables: list[bytes], codec: TableCodec) -> None:
         self.chunks: list[bytes] = []
-        self._tables = tables
+        self._unfinished = Table.concatenate(map(codec.decode, tables))
         self._codec = codec
-        self._request_count = 0
+        self._unanswered: dict[int, bytes] = {}
 
     def requests(self) -> list[bytes]:
-        table, self._tables = Table.concatenate(map(self._codec.decode, self._tables)), []
+        table, self._unfinished = self._unfinished, Table()
         by_keys, by_bytes = len(table.keys) // FINISH_REQUEST_KEYS, sum(map(len, table.values)) // FINISH_REQUEST_BYTES
-        self._request_count = count = min(len(table.keys), max(MIN_FINISH_REQUESTS, by_keys, by_bytes))
+        count = min(len(table.keys), max(MIN_FINISH_REQUESTS, by_keys, by_bytes))
+        prefix = self._codec.finish_prefix + self._codec.takes_rows
         # The first keys are often the most frequent and the largest, so each request gets keys from the whole table.
-        return [self._codec.finish_prefix + self._codec.encode(table[start::count]) for start in range(count)]
+        requests = [prefix + self._codec.encode(table[start::count]) for start in range(count)]
+        self._unanswered = dict(enumerate(requests))
+        return requests
 
     def record_answer(self, index: int, table: bytes) -> bool:
+        request = self._unanswered.pop(index)
         self.chunks.append(table)
-        return len(self.chunks) == self._request_count
+        if count := self._codec.count_unfinished(table):
+            left_out = self._codec.decode(request)[-count:]
+            self._unfinished = Table.concatenate([self._unfinished, left_out])
+        return not self._unanswered
 
 
 Merge = TableMerge | PartitionMerge | TableFinish

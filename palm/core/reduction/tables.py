@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import compress, groupby, repeat
+from itertools import chain, compress, groupby, repeat
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -139,12 +139,46 @@ class Table:
         first_at = self.firsts.__getitem__
         key_at = self.keys.__getitem__
         by_first = sorted(range(len(self.keys)), key=first_at)
-        if has_ranks:  # ranks are distinct, so there are no ties to break
+        if has_ranks:  # ranks are distinct, and the rows of one key keep their order
             return by_first
         order: list[int] = []
         for _, indices in groupby(by_first, first_at):
             order += sorted(indices, key=key_at)  # twice as fast as one sort by pairs
         return order
+
+
+class FinishedKeys(NamedTuple):
+    """The results of a map-reduce's `finish` for the first keys of a table, or for all of them.
+
+    Attributes:
+        table: The keys that have a result or have failed. Each value is the key's first result, or its error.
+        later_rows: The further results of each of those keys.
+        unfinished: How many keys at the end of the original table were left out, to limit the size of the results.
+    """
+
+    table: Table
+    later_rows: Sequence[Sequence[bytes]]
+    unfinished: int = 0
+
+    def rows(self) -> Table:
+        """Return a table with an entry for each result, in which a key repeats with the same rank."""
+        table = self.table
+        if not any(self.later_rows):
+            return table
+        values: list[bytes] = []
+        for first_row, later_rows in zip(table.values, self.later_rows, strict=True):
+            values.append(first_row)
+            values += later_rows
+        counts = [1 + len(later_rows) for later_rows in self.later_rows]
+        identities = None
+        if table.identities is not None:
+            identities = _repeat_each(table.identities, counts)
+        keys = _repeat_each(table.keys, counts)
+        return Table(keys, values, _repeat_each(table.firsts, counts), _repeat_each(table.failed, counts), identities)
+
+
+def _repeat_each(column: list[Any], counts: Sequence[int]) -> list[Any]:
+    return list(chain.from_iterable(map(repeat, column, counts)))
 
 
 def scatter(column: Iterable[Any], numbers: list[int]) -> list[list[Any]]:
@@ -177,3 +211,6 @@ class TableCodec(NamedTuple):
     """The metadata that tells a map-reduce that the client will have its keys finished."""
     finish_prefix: bytes
     """Precedes a table whose keys are to be finished, and the table of their results."""
+    takes_rows: bytes
+    """Follows that prefix in a request. The answer may then have several rows for a key, and leave keys unfinished."""
+    count_unfinished: Callable[[bytes], int]

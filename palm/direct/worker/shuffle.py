@@ -267,7 +267,7 @@ class Shuffle(MapFolding):
         table = decode_tables(merged) if isinstance(merged, bytes) else merged
         if self._finisher is None:
             return table
-        return copy_context().run(self._finisher.finish_table, table, self._key_failed)
+        return copy_context().run(self._finisher.finish_table, table, self._key_failed).rows()
 
     # -- both ---------------------------------------------------------------------------------------------------------
 

@@ -221,8 +221,9 @@ def function(
         cold_start: The seconds that a cache miss costs, such as loading a model. A call with an `affinity` key then
             waits in proportion for its instance, instead of about 100 ms, before it goes to an idle one.
         finish: For a function of a `MapReduceServer`, a plain function that takes a key and its final value, and
-            returns the result that replaces their pair, or None to drop the key. It runs on the workers for every key.
-            The result is encoded by its return hint, or else by its own type, whatever `codec` is.
+            returns the result that replaces their pair, or None to drop the key. A generator gives several results. It
+            runs on the workers for every key. Results are encoded by the return hint, or else by their own type,
+            whatever `codec` is.
         live: Make a generator wait for its reader, and keep no results, so that it may yield any number of them. It can
             only be read with `stream`. It never runs again: if its instance stops, the reader gets `FateUnknown`.
 

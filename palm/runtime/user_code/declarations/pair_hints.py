@@ -53,8 +53,8 @@ def pair_hints(mapper: Function, function: Function, name: str) -> tuple[Any, An
 
 
 def finish_hint(finish: Function) -> Any:
-    """Return the hint of the results of a function's `finish` option, or None if it has none."""
-    return hints_of(finish, "finish", None)[1]
+    """Return the hint of each result that a function's `finish` option returns or yields, or None if it has none."""
+    return result_hint(hints_of(finish, "finish", None)[1])
 
 
 def finish_codec_of(finish: Function) -> ValueCodec | None:

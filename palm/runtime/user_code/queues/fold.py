@@ -38,12 +38,21 @@ from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, wi
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
-from palm.runtime.user_code.queues.map_finishing import Finisher
+from palm.runtime.user_code.queues.map_encoding import KeyFailed
+from palm.runtime.user_code.queues.map_finishing import FULL_ANSWER_BYTES, Finisher
 from palm.runtime.user_code.queues.map_folding import MapFolding
 from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure, shorten
-from palm.wire.fold import FINISH, decode_parts, decode_tables, encode_partial, encode_table
+from palm.wire.fold import (
+    FINISH,
+    TAKES_ROWS,
+    decode_parts,
+    decode_tables,
+    encode_finished,
+    encode_partial,
+    encode_table,
+)
 from palm.wire.metadata import decode_metadata
 
 MAX_DETAILED_ERROR_BYTES = PAYLOAD_CEILING_BYTES // 8
@@ -55,6 +64,7 @@ _CANNOT_FINISH = (
     "has the option finish, which this job does not know of: upgrade its client to a release after 0.6.0, or run the "
     "job again if it began before the option was deployed"
 )
+_CANNOT_YIELD = "has a finish that yields several results for a key: upgrade the job's client to a release after 0.10.0"
 
 
 class ReductionSettings(NamedTuple):
@@ -322,13 +332,25 @@ class FoldCall(RunningFold):
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
         folding, failed = self._shared.folding, partial(self._key_failed, index)
         if self._finisher is not None and payload.startswith(FINISH):
-            results = self._encode_table(self._finisher.finish_table(decode_tables(payload), failed), attempt)
-            return FINISH + results if isinstance(results, bytes) else results
+            return self._finish_keys(self._finisher, payload, failed, attempt)
         if isinstance(folding, MapFolding):
             merged = folding.merge(payload, failed)
         else:
             merged = fold_tables(decode_tables(payload), self._code.combine, failed)
         return merged if isinstance(merged, bytes) else self._encode_table(merged, attempt)
+
+    def _finish_keys(self, finisher: Finisher, request: bytes, failed: KeyFailed, attempt: int) -> bytes | Failure:
+        table = decode_tables(request)
+        if request.startswith(FINISH + TAKES_ROWS):
+            keys = finisher.finish_table(table, failed, full_bytes=FULL_ANSWER_BYTES)
+        else:
+            keys = finisher.finish_table(table, failed)
+            if any(keys.later_rows):  # the client would skip them
+                return self._failure("BAD_REQUEST", "BadRequest", _CANNOT_YIELD, attempt)
+        encoded = encode_finished(keys)
+        if len(encoded) > PAYLOAD_CEILING_BYTES:
+            return self._too_large(len(encoded), len(keys.table.keys), attempt)
+        return FINISH + encoded
 
     def _key_failed(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
         if self.is_cancelled(index):
