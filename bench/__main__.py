@@ -21,6 +21,7 @@ NAMES = (
     *("direct_reads", "file_night", "file_partitions", "partition_memory"),
     *("bucket_jobs", "bucket_tables", "bucket_memory", "distant_tasks"),
     *("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames", "float_lists"),
+    "join_rows",
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("many_clients", "queued_calls", "worker_costs", "large_cluster"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers", "unary"),
