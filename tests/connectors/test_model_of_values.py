@@ -22,6 +22,7 @@ from palm.connectors.files.formats.result_tables import lines_of
 from palm.named_jobs.row_values import typed_value
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
+from tests.support.examples import sampled
 from tests.support.examples_from_seeds import random_examples
 
 YEAR_S = 31_556_952
@@ -97,6 +98,10 @@ COLUMNS = {
     "timestamp in Monrovia": timestamps("us", "Africa/Monrovia"),  # its offset had seconds until 1972
     "timestamp in New York": timestamps("ns", "America/New_York"),
 }
+IN_CI = [
+    *("decimal that is not finite", "wrapping decimal", "time in ns", "duration", "duration in ns", "float64"),
+    *("time as text", "timestamp in Monrovia", "timestamp in New York"),
+]
 
 
 @dataclass
@@ -229,7 +234,7 @@ def check_job(sim, rng, column, *, is_direct, is_folder):
     assert missing <= set(range(100, 100 + len(extreme))), failures
 
 
-@pytest.mark.parametrize("column", COLUMNS)
+@pytest.mark.parametrize("column", sampled(COLUMNS, IN_CI))
 @random_examples(2)
 def test_unchanged_rows_are_stored_with_equal_values_or_fail_alone(column, seed):
     rng = Random(f"{column} {seed}")

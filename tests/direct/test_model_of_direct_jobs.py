@@ -40,6 +40,7 @@ from tests.direct import table_servers
 from tests.direct.buckets import ROOT, object_store
 from tests.direct.fast_path import take_fast_path
 from tests.support.cluster import cluster, wait_until
+from tests.support.examples import sampled
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
@@ -244,7 +245,7 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
 
 
 @pytest.mark.reaches("a fault", "failures", "rows by column", "rows one by one", "results without JSON")
-@pytest.mark.parametrize("route", TYPED_ROUTES)
+@pytest.mark.parametrize("route", sampled(TYPED_ROUTES, ["payments.instalments", "payments.arguments"]))
 @random_examples(3)
 def test_fast_path_for_typed_rows_equals_the_ordinary_job_in_the_simulator(route, seed):
     run_rows, add_flat = FlatRunner._run, SinkFiles.add_flat

@@ -232,6 +232,12 @@ FINISH_MAY_YIELD = Difference(
     "0.10.0 refused to start a server whose `finish` was a generator, and its error for an async one said so too.",
     ("tests/server/test_map_reduce_finish.py::test_unusable_finish_is_refused_at_startup",),
 )
+PARQUET_KEEPS_VALUES = Difference(
+    "a value keeps its type in Parquet, or fails its row with the cause",
+    "0.10.0 turned a column into text for one NaN or one overlong duration, and stored a long decimal as another "
+    "number. For too many decimal places, it advised a return hint that the function already had.",
+    ("tests/released/test_typed_jobs.py::test_generated_jobs_end_as_in_the_release",),
+)
 
 ACCEPTED = (
     LARGE_RESULTS_ARE_STREAMED,
@@ -273,4 +279,5 @@ ACCEPTED = (
     UNAUTHORIZED_HAS_A_CHALLENGE,
     DETAILS_ARE_LIKE_RESULTS,
     FINISH_MAY_YIELD,
+    PARQUET_KEEPS_VALUES,
 )

@@ -8,6 +8,7 @@ import enum
 import functools
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field, make_dataclass
@@ -250,6 +251,7 @@ def write_rows(path, rows, time_unit):
 def describe_failure(failure):
     error = failure.error
     text = str(error).partition("\n")[0]
+    text = re.sub(r"(rejected a result: the column '\w+').*", r"\1", text)  # the reasons were reworded after 0.10.0
     return f"{failure.id.split(':', 2)[2]} {failure.payload!r} {type(error).__name__} {text}"
 
 

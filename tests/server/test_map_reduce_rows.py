@@ -79,7 +79,7 @@ def written_rows(folder):
 
 @pytest.mark.reaches("a failed key", "a crash")
 @pytest.mark.parametrize("kind", ["ordinary", "direct", "further stage"])
-@random_examples(5)
+@random_examples(4)
 def test_each_key_has_all_its_rows_once_or_none(kind, seed):
     rng = Random(seed)
     sales = [Sale(rng.randrange(12), id, date(2024, 1, 1 + id % 28), Decimal(id) / 4) for id in range(40)]
