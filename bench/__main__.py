@@ -25,6 +25,7 @@ NAMES = (
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("many_clients", "queued_calls", "worker_costs", "large_cluster"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers", "unary"),
+    *("small_results", "large_results", "live_costs"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("durable", "durable_restart"),
