@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import importlib
 import json
+import re
 import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +24,9 @@ from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx
 from tests.gateway.test_grpc import address
 from tests.support.cluster import START_S, cluster, wait_until
+from tests.support.pages import DOCS, code_blocks
 
+PAGE = DOCS / "from-grpc.md"
 STUBS = Path(__file__).with_name("stubs")
 RETRY_POLICY = {"maxAttempts": 3, "initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 1}
 
@@ -182,6 +186,32 @@ def test_deadline_and_cancellation_stop_the_function(ads: Any, request_of: Any, 
     wait_for(count, "late ended", times=count("late began"))
 
 
+def test_stopping_gateway_invites_a_retry_only_if_the_function_may_run_again(
+    served: Served, shop: Generated, request_of: Any, count: Callable[[str], int]
+) -> None:
+    stopping = gateway(served.cluster, "--grpc-port", "0", "--drain", "0.2")
+    with grpc.insecure_channel(address(stopping)) as channel:
+        ads = shop.stubs.AdServiceStub(channel)
+        calls = [method.future(request_of(text="drained")) for method in (ads.Wait, ads.WaitOnce)]
+        wait_for(count, "drained began", times=2)
+        stopping.gateway.interrupt()
+        assert [call.code() for call in calls] == [StatusCode.UNAVAILABLE, StatusCode.UNKNOWN]
+
+
+def test_request_past_the_gateways_memory_is_refused(
+    served: Served, shop: Generated, request_of: Any, count: Callable[[str], int]
+) -> None:
+    """Of 64 MiB, large requests may hold three quarters."""
+    small = gateway(served.cluster, "--grpc-port", "0", "--buffer-memory", "64")
+    with grpc.insecure_channel(address(small)) as channel:
+        ads, large = shop.stubs.AdServiceStub(channel), request_of(text="large", padding=bytes(25 << 20))
+        held = ads.Wait.future(large)
+        wait_for(count, "large began")
+        error = failure(ads.Forget, large)
+        assert error.code() == StatusCode.UNAVAILABLE and "--buffer-memory" in error.details()
+        held.cancel()
+
+
 def test_payload_limit_applies(ads: Any, request_of: Any) -> None:
     assert len(ads.GetAds(request_of(padding=bytes(5 << 20))).padding) == 5 << 20
     assert failure(ads.GetAds, request_of(padding=bytes(32 << 20))).code() == StatusCode.RESOURCE_EXHAUSTED
@@ -200,6 +230,72 @@ def test_only_a_token_that_may_call_is_accepted(
         viewer = failure(method, request, metadata=[("authorization", "Bearer read")])
         assert viewer.code() == StatusCode.PERMISSION_DENIED
         assert method(request, metadata=[("authorization", "Bearer call")]).text == "ad"
+
+
+def test_live_stream_has_more_results_than_a_reply_may_hold_and_then_its_error(ads: Any, request_of: Any) -> None:
+    stream = ads.Watch(request_of(count=300, padding=bytes(1 << 20), status=409))
+    assert [int(ad.text) for ad in islice(stream, 300)] == list(range(300))
+    assert failure(next, stream).code() == StatusCode.ABORTED
+
+
+def test_live_generator_waits_for_a_paused_stub_and_is_closed_when_it_cancels(
+    ads: Any, request_of: Any, count: Callable[[str], int]
+) -> None:
+    """Of 5 GB, no more than 100 MB are produced before the stub reads on."""
+    stream = ads.Watch(request_of(text="paused", count=100_000, padding=bytes(50_000)))
+    assert next(stream).text == "0"
+    before, yielded = 0, count("paused yielded")
+    while before != yielded and yielded < 2_000:
+        time.sleep(0.5)
+        before, yielded = yielded, count("paused yielded")
+    assert yielded < 2_000
+    assert [int(ad.text) for ad in islice(stream, 2_000)] == list(range(1, 2_001))
+    assert count("paused closed") == 0
+    stream.cancel()
+    wait_for(count, "paused closed")
+
+
+def test_silent_live_generator_is_closed_by_a_cancellation_or_the_deadline(
+    ads: Any, request_of: Any, count: Callable[[str], int]
+) -> None:
+    stream = ads.Watch(request_of(text="silent", count=1))
+    assert next(stream).text == "0"
+    stream.cancel()
+    wait_for(count, "silent closed")
+    assert failure(ads.Watch, request_of(text="timed", count=1), timeout=1).code() == StatusCode.DEADLINE_EXCEEDED
+    wait_for(count, "timed closed", times=count("timed yielded"))
+
+
+@pytest.mark.parametrize("victim", ["server", "gateway"])
+def test_live_stream_that_is_cut_ends_as_internal(shop: Generated, request_of: Any, victim: str) -> None:
+    with cluster() as made:
+        server = made.serve(script=str(shop.folder / "ad_service.py"))
+        served = gateway(made, "--grpc-port", "0", "--drain", "0.2")
+        with grpc.insecure_channel(address(served)) as channel:
+            stream = shop.stubs.AdServiceStub(channel).Watch(request_of(count=2))
+            assert [ad.text for ad in islice(stream, 2)] == ["0", "1"]
+            if victim == "server":
+                server.kill()
+            else:
+                served.gateway.interrupt()
+            assert failure(next, stream).code() == StatusCode.INTERNAL
+
+
+def test_server_on_the_page_answers_its_stub(shop: Generated, request_of: Any) -> None:
+    [source] = [block for language, block in code_blocks(PAGE.read_text(encoding="utf-8")) if language == "py"]
+    (shop.folder / "ads.py").write_text(source)
+    with cluster() as made:
+        made.serve(script=str(shop.folder / "ads.py"))
+        with grpc.insecure_channel(address(gateway(made, "--grpc-port", "0"))) as channel:
+            ads = shop.stubs.AdServiceStub(channel)
+            assert [ad.text for ad in ads.List(request_of(text="two boats"))] == ["two", "boats"]
+            assert failure(ads.GetAds, request_of()).code() == StatusCode.NOT_FOUND
+
+
+def test_statuses_on_the_page_give_their_codes(ads: Any, request_of: Any) -> None:
+    rows = re.findall(r"^\| `(\w+)` \| (\d+) \|", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    assert len(rows) == 8
+    assert [(failure(ads.Fail, request_of(status=int(status))).code().name, status) for _, status in rows] == rows
 
 
 def retrying_channel(target: str, code: str) -> grpc.Channel:

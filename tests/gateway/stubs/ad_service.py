@@ -3,7 +3,7 @@
 import asyncio
 import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 
 from shop_pb2 import Ad, Request
 
@@ -62,6 +62,10 @@ class AdService(palm.RegisteredServer):
         self.events[f"{request.text} ended"] += 1
         return Ad()
 
+    @palm.function(at_most_once=True)
+    async def wait_once(self, request: Request) -> Ad:
+        return await self.wait(request)
+
     async def count(self, request: Request) -> Ad:
         return Ad(text=str(self.events[request.text]))
 
@@ -70,6 +74,19 @@ class AdService(palm.RegisteredServer):
             yield Ad(text=request.text)
         if request.status:
             raise palm.ApplicationError("x" * 3000, status=request.status)
+
+    @palm.function(live=True)
+    async def watch(self, request: Request) -> AsyncIterator[Ad]:
+        """Yield `count` ads, and then fail with the status or stay silent."""
+        try:
+            for number in range(request.count):
+                self.events[f"{request.text} yielded"] += 1
+                yield Ad(text=str(number), padding=request.padding)
+            if request.status:
+                raise palm.ApplicationError("the feed has ended", status=request.status)
+            await asyncio.Event().wait()
+        finally:
+            self.events[f"{request.text} closed"] += 1
 
     def upload(self, request: Request) -> Ad:
         self.events["uploaded"] += 1

@@ -25,7 +25,7 @@ def format_own_traceback(error: BaseException, frames: TracebackType | None) -> 
     while pending:
         summary, link = pending.pop()
         seen.add(id(link))
-        summary.format_exception_only = partial(_shortened, summary.format_exception_only)  # type: ignore[method-assign]  # `format` has no hook
+        summary.format_exception_only = partial(_shortened, summary.format_exception_only)  # type: ignore[method-assign, assignment]  # `format` has no hook
         if has_remote_frames(link):
             summary.__cause__, summary.__suppress_context__ = None, False
             if link.__context__ is not None and id(link.__context__) not in seen:
