@@ -14,3 +14,5 @@ class WeakTestWarning(UserWarning):
     - The two versions of an upgrade never ran at the same time.
     - A server had effects that the simulator cannot intercept.
     """
+
+    __module__ = "palm.testing"  # the name in pickles, which every release can import
