@@ -318,9 +318,15 @@ def fuzz(session: nox.Session) -> None:
 
 @nox.session(tags=["release"])
 def releases(session: nox.Session) -> None:
-    """Run the last two releases' own tests of public behaviour against the working tree (`-- COMMIT`: another's)."""
+    """Run the last two releases' own tests of public behaviour against the working tree (`-- COMMIT`: another's).
+
+    Without arguments, it first compares the scheduling with the last release's.
+    """
     prepare(session)
-    session.run("python", "-m", "tests.released.own_tests", *session.posargs)
+    commands = [("python", "-m", "tests.released.own_tests", *session.posargs)]
+    if not session.posargs:
+        commands.insert(0, ("python", "-m", "tests.released.scheduling"))
+    run_each(session, commands)
 
 
 @nox.session
