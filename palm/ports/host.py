@@ -157,6 +157,11 @@ class Host(Protocol):
         thread.
         """
 
+    def submit_promptly(self, callback: Callable[[], None]) -> None:
+        """Like `submit`, but if the event loop is idle, the callback may run at once on the calling thread, ahead of
+        callbacks that were submitted earlier. That saves a thread switch. The method never waits for the loop.
+        """
+
     def hand_over(self, callback: Callable[[], None]) -> bool:
         """Like `submit`, for user code that will wait for the callback. The callback may run before this method
         returns, and on the calling thread, but never at the same time as the event loop's other callbacks.

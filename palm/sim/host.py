@@ -311,7 +311,7 @@ class Host:
         finally:
             timer.cancel()
 
-    submit = call_soon
+    submit = submit_promptly = call_soon
 
     def hand_over(self, callback: Callable[[], None]) -> bool:
         self.call_at(self.now() + HAND_OVER_NS, callback)

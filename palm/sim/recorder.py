@@ -5,9 +5,10 @@ from __future__ import annotations
 from itertools import repeat
 from typing import Any, Callable
 
+from palm.core.control import LiveReport
 from palm.core.delivery.parts import Part
 from palm.core.effect import Absorbed, Deliver, Effect, Invoke, Moved, PublishRole, Send, Settled
-from palm.core.event import BatchReceived, Event, Finished, Offered
+from palm.core.event import BatchReceived, ControlReceived, Event, Finished, Offered
 from palm.core.message import Direction, Failure, Header, JobId, Status
 from palm.core.overload import decode_overloaded
 from palm.core.store.replica import FUNCTION as COPY
@@ -94,7 +95,7 @@ class ServerInstrument:
                 continue
             batch = effect.batch
             direction = batch.header.direction
-            if direction == Direction.FROM_WORKER if direction else type(event) is Finished:
+            if direction == Direction.FROM_WORKER if direction else _releases_outcomes(event):
                 for sequence in batch.sequences:
                     self._add(_ANSWERED, batch.header, sequence, 1)
             elif not direction and type(event) is BatchReceived and not event.batch.header.direction:
@@ -165,6 +166,11 @@ class ServerInstrument:
         recorder = self._recorder
         job = recorder.jobs.get(header.job) or recorder.name_of(header.job)
         recorder.add(kind, job, _recorded(sequence), self._server, self._instance, attempt, self._peer)
+
+
+def _releases_outcomes(event: Event) -> bool:
+    """Whether the event makes an instance send new outcomes. That of a live stream waits for its client's report."""
+    return type(event) is Finished or (type(event) is ControlReceived and type(event.control) is LiveReport)
 
 
 def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:

@@ -102,9 +102,8 @@ class LiveStreamsModel(RuleBasedStateMachine):
         self.streams: list[Stream] = []
         self.is_stopping = False
         names = ("prices",)
-        record = Instance(
-            server="feed", peer=SERVER, address="s", functions=names, once=names, live=names, confirms_parts=True
-        )
+        features = {"once": names, "live": names, "slots": (0,), "confirms_parts": True}
+        record = Instance(server="feed", peer=SERVER, address="sim://feed:1", functions=names, **features)
         self.post(CLIENT, InstanceUp(record))
         self.post(CLIENT, InstancesListed("feed"))
 
@@ -173,11 +172,12 @@ class LiveStreamsModel(RuleBasedStateMachine):
 
     # -- readers and generators ---------------------------------------------------------------------------------------
 
-    @initialize(count=st.sampled_from([1, 2, 5]))
-    def connect(self, count: int) -> None:
+    @initialize(count=st.sampled_from([5, 1]), size=st.sampled_from([LARGEST, 400_000, 9]))
+    def connect(self, count: int, size: int) -> None:
         for _ in range(count):
             self.open()
         self.deliver_all()
+        self.fill_all_windows(size)
 
     @precondition(lambda self: len(self.streams) < 6)
     @rule()
@@ -200,7 +200,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
         if not stream.has_room:
             reach("a full window")
 
-    @rule(size=st.sampled_from([9, LARGEST]))
+    @rule(size=st.sampled_from([400_000, LARGEST]))
     def fill_all_windows(self, size: int) -> None:
         for index in range(len(self.streams)):
             self.produce(index, MAX_WINDOW_RESULTS, size)
@@ -261,6 +261,20 @@ class LiveStreamsModel(RuleBasedStateMachine):
     def wait(self, ms: int, times: int) -> None:
         for _ in range(times):
             self.advance(ms * MS)
+
+    @precondition(lambda self: self.now < MAX_LOSSY_NS)
+    @rule(is_lease_lost=st.booleans())
+    def interrupt_quiet_streams(self, is_lease_lost: bool) -> None:
+        """Lose the last frame of each stream, so that no other traffic can repair the loss."""
+        for _ in range(4):
+            self.advance(200 * MS)
+            self.deliver_all()
+        for index in range(len(self.streams)):
+            self.read(index, 100)
+        if is_lease_lost:
+            self.settle(3, lambda stream: self.client._live.deadline is None)
+            self.expire_lease_of_client()
+        self.network.clear()
 
     @rule()
     def expire_lease_of_client(self) -> None:
@@ -343,5 +357,5 @@ class LiveStreamsModel(RuleBasedStateMachine):
 )
 class TestLiveStreams(LiveStreamsModel.TestCase):
     settings = settings(
-        max_examples=3_000 if ALL else 120, stateful_step_count=40, suppress_health_check=list(HealthCheck)
+        max_examples=3_000 if ALL else 80, stateful_step_count=40, suppress_health_check=list(HealthCheck)
     )

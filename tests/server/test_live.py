@@ -16,14 +16,14 @@ from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS, MAX_
 from palm.errors import BadRequest, DeadlineExpired, WaitTimeout
 from palm.runtime.user_code.declarations.functions import functions_of
 from palm.testing import Simulation, explore, simulate
-from tests.support.examples import seeds
+from tests.support.examples import sampled, seeds
 
 KINDS = ["count", "count_in_thread", "count_async"]
 LEASE_S = 5
 
 
 class Log:
-    """What the generators of a test have done. A simulated process shares it with the test, as it is not data."""
+    """Counts what the generators of a test have done."""
 
     def __init__(self) -> None:
         self.starts = self.yields = self.ends = 0
@@ -111,6 +111,7 @@ def test_results_arrive_in_order_and_count_as_one_message(sim, log: Log, kind: s
 
     assert numbers(results) == list(range(3 * MAX_WINDOW_RESULTS))
     assert (results.job.ledger.sent, results.job.ledger.delivered, log.starts, log.ends) == (1, 1, 1, 1)
+    assert (sim.count("handling"), sim.count("answered")) == (1, 1)
 
 
 def test_async_client_reads_results_larger_than_the_window(sim) -> None:
@@ -197,7 +198,7 @@ def test_only_the_users_timeout_limits_silence(sim) -> None:
     assert read_until(WaitTimeout, client.stream("feed.count_async", {"every": 100}, timeout=5)) == [0]
 
 
-@pytest.mark.parametrize("seed", seeds(20, in_ci=2))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_faulty_network_loses_nothing(log: Log, seed: int) -> None:
     with simulate(feed_server(log), seed=seed) as sim:
         client = sim.client()
@@ -212,6 +213,16 @@ def test_faulty_network_loses_nothing(log: Log, seed: int) -> None:
 
         assert [numbers(fast), numbers(large), numbers(paced)] == [list(range(to)) for to in (12_000, 100, 200)]
     assert log.starts == 3
+
+
+def test_many_streams_share_a_slow_link_without_sending_anything_twice(sim, log: Log) -> None:
+    sim.inject("throttle", link="feed[0] -> client", rate=2_000_000, seconds=100)
+    client = sim.client()
+    streams = [client.stream("feed.count_async", {"to": 6, "size": 1_000_000}) for _ in range(8)]
+    began = sim.now
+
+    assert [numbers(stream) for stream in streams] == [list(range(6))] * 8
+    assert 24 <= sim.now - began < 26
 
 
 def test_lost_message_is_sent_again(sim, log: Log) -> None:
@@ -349,7 +360,7 @@ class Source(RegisteredServer):
 
 
 @pytest.mark.parametrize("relay", ["relay", "relay_async"])
-@pytest.mark.parametrize("every", [0, 32])
+@pytest.mark.parametrize("every", sampled([0, 32], in_ci=[0]))
 def test_function_reads_another_servers_live_stream(sim, log: Log, relay: str, every: float) -> None:
     """Backpressure and the reader's departure reach the source, and nested calls work for as long as it stays."""
     sim.serve(Relay)

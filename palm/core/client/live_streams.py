@@ -13,8 +13,8 @@ from palm.core.client.jobs import JobState
 from palm.core.control import LiveResults
 from palm.core.effect import DeliverLive, Effect, SendControl
 from palm.core.event import LiveRead
-from palm.core.live.limits import CHECK_INTERVAL_NS
 from palm.core.live.receiver import LiveReceiver
+from palm.core.live.reminders import Reminders
 from palm.core.message import Peer
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.core.peers.link import Link
@@ -33,12 +33,14 @@ class LiveStreams:
 
     _jobs: dict[int, JobState]
     _end: Callable[[JobState, int], list[Effect]]
-    deadline: int | None = None
-    """The time of the next `tick`, or None if every stream is confirmed."""
     _streams: dict[int, _Stream] = field(default_factory=dict)
     """By job number. A stream whose message has ended stays until `close`."""
-    _unconfirmed: dict[_Stream, bool] = field(default_factory=dict)
-    """The streams that await a frame, each with whether it has done so since the last `tick`."""
+    _reminders: Reminders[_Stream] = field(default_factory=Reminders)
+    """The streams that await a frame which shows that their latest report has arrived."""
+
+    @property
+    def deadline(self) -> int | None:
+        return self._reminders.deadline
 
     def on_frame(self, peer: Peer, frame: LiveResults, now: int) -> list[Effect]:
         stream = self._streams.get(frame.number) or self._begin(peer, frame.number, now)
@@ -52,7 +54,7 @@ class LiveStreams:
         job.progress_at = now
         effects: list[Effect] = [DeliverLive(frame.number, results) for results in receiver.on_frame(frame)]
         if receiver.is_confirmed:
-            self._unconfirmed.pop(stream, None)
+            self._reminders.remove(stream)
         if frame.wants_report or receiver.has_gap:
             effects.append(SendControl(peer, receiver.report()))
         return effects
@@ -62,27 +64,24 @@ class LiveStreams:
         if stream is None or not stream.job.open_messages:
             return []
         stream.receiver.on_read(event.count, event.size_bytes)
-        self._await_frame(stream, now)
+        self._reminders.restart(stream, now)
         return [SendControl(stream.link.instance.peer, stream.receiver.report())]
 
     def on_responsive(self, peer: Peer, now: int) -> None:
         """Check the streams of an instance that responds again. It may have taken this client for dead."""
         for stream in self._streams.values():
             if stream.link.instance.peer == peer:
-                self._await_frame(stream, now)
+                self._reminders.add(stream, now)
 
     def tick(self, now: int) -> list[Effect]:
-        """Repeat the reports of the streams that have waited for a whole interval."""
-        if self.deadline is None or now < self.deadline:
-            return []
-        overdue = [stream for stream, has_waited in self._unconfirmed.items() if has_waited]
-        self._unconfirmed = {stream: True for stream in self._unconfirmed if stream.job.open_messages}
-        self.deadline = now + CHECK_INTERVAL_NS if self._unconfirmed else None
-        return [
-            SendControl(stream.link.instance.peer, stream.receiver.report(wants_reply=True))
-            for stream in overdue
-            if stream.job.open_messages
-        ]
+        """Repeat the reports that have not been answered."""
+        effects: list[Effect] = []
+        for stream in self._reminders.due(now):
+            if stream.job.open_messages:
+                effects.append(SendControl(stream.link.instance.peer, stream.receiver.report(wants_reply=True)))
+            else:
+                self._reminders.remove(stream)
+        return effects
 
     def end_unreachable(self, now: int) -> list[Effect]:
         """End the streams of instances that are still registered, but have been silent for so long that they would have
@@ -97,7 +96,7 @@ class LiveStreams:
 
     def close(self, number: int) -> None:
         if (stream := self._streams.pop(number, None)) is not None:
-            self._unconfirmed.pop(stream, None)
+            self._reminders.remove(stream)
 
     def _begin(self, peer: Peer, number: int, now: int) -> _Stream | None:
         job = self._jobs.get(number)
@@ -110,8 +109,3 @@ class LiveStreams:
         job.timeouts.suspend(flight, now)
         stream = self._streams[number] = _Stream(job, flight.link, LiveReceiver(job.id))
         return stream
-
-    def _await_frame(self, stream: _Stream, now: int) -> None:
-        self._unconfirmed[stream] = False
-        if self.deadline is None:
-            self.deadline = now + CHECK_INTERVAL_NS

@@ -1,4 +1,4 @@
-"""The sizes and times on which both ends of a live stream agree."""
+"""The sizes on which both ends of a live stream agree."""
 
 from __future__ import annotations
 
@@ -15,6 +15,3 @@ MAX_WINDOW_BYTES = 4 * FIRST_WINDOW_BYTES
 MAX_FRAME_RESULTS = 512
 MAX_FRAME_BYTES = 1024 * 1024
 """The limits on the results that share a frame. A larger result has a frame of its own."""
-
-CHECK_INTERVAL_NS = 200_000_000
-"""How often each end asks again for the confirmations that it lacks. A stream that lacks none needs no timer."""

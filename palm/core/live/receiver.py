@@ -56,8 +56,8 @@ class LiveReceiver:
         """
         self._read += count
         self._read_bytes += size_bytes
-        has_few_results = self._received - self._read <= self._window // 4
-        has_few_bytes = self._received_bytes - self._read_bytes <= self._window_bytes // 4
+        has_few_results = self._received - self._read <= self._window // 2
+        has_few_bytes = self._received_bytes - self._read_bytes <= self._window_bytes // 2
         if has_few_results and has_few_bytes:
             self._window = min(self._window + count, MAX_WINDOW_RESULTS)
             self._window_bytes = min(self._window_bytes + size_bytes, MAX_WINDOW_BYTES)

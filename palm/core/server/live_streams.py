@@ -19,7 +19,7 @@ from palm.core.control import LiveReport, LiveResults
 from palm.core.effect import AllowResults, Effect, SendControl
 from palm.core.event import Finished, LiveYielded
 from palm.core.limits import STALLED_QUEUE_BYTES
-from palm.core.live.limits import CHECK_INTERVAL_NS
+from palm.core.live.reminders import Reminders
 from palm.core.live.sender import LiveSender
 from palm.core.message import JobId, Peer
 from palm.core.server.completion import Completion
@@ -30,7 +30,9 @@ MAX_IN_TRANSIT_BYTES = STALLED_QUEUE_BYTES
 """The limit on the unconfirmed results of all of a client's streams. The transport may drop frames beyond it."""
 
 REPORT_ABOVE_BYTES = MAX_IN_TRANSIT_BYTES // 4
-"""With more than this in transit to a client, every frame asks for a report, so that room is made in time."""
+"""A stream asks for a report after this much, and with every frame while the client's other streams have more than this
+in transit, so that room is made in time.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -40,6 +42,8 @@ class _Stream:
     accepted: AcceptedBatch
     outcome: Finished | None = None
     is_answered: bool = False
+    unreported_bytes: int = 0
+    """The size of the results that were sent since the stream last asked for a report."""
 
 
 @dataclass(eq=False, slots=True)
@@ -59,12 +63,14 @@ class LiveStreams:
     _tables: DedupTables
     _in_flight: InFlight
     _completion: Completion
-    deadline: int | None = None
-    """The time of the next `tick`, or None if every stream is confirmed."""
     clients: dict[Peer, _Client] = field(default_factory=dict)
     """The clients that have streams here."""
-    _unconfirmed: dict[_Stream, bool] = field(default_factory=dict)
-    """The streams that await a report or their job's end, each with whether it has done so since the last `tick`."""
+    _reminders: Reminders[_Stream] = field(default_factory=Reminders)
+    """The streams that await a report, or the end of their job."""
+
+    @property
+    def deadline(self) -> int | None:
+        return self._reminders.deadline
 
     def on_yielded(self, event: LiveYielded, now: int) -> list[Effect]:
         stream = self._stream_for(event.invoke_id)
@@ -74,7 +80,7 @@ class LiveStreams:
         if event.results and not stream.sender.has_unsent:
             client.turns.append(stream)
         stream.sender.add(event.results)
-        self._await_report(stream, now)
+        self._reminders.add(stream, now)
         return self._send(client)
 
     def on_finished(self, event: Finished, now: int) -> list[Effect]:
@@ -101,22 +107,17 @@ class LiveStreams:
         if stream.outcome is None and (sender.max_results, sender.max_bytes) != limits_before:
             effects.append(AllowResults(stream.invoke_id, sender.max_results, sender.max_bytes))
         if not sender.is_confirmed:
-            self._unconfirmed[stream] = False
+            self._reminders.restart(stream, now)
         elif stream.outcome is None:
-            self._unconfirmed.pop(stream, None)
+            self._reminders.remove(stream)
         elif not stream.is_answered:
             effects += self._answer(stream, now)
         return effects + self._send(client)
 
     def tick(self, now: int) -> list[Effect]:
-        """Probe the streams that have waited for a whole interval, and repeat their outcomes."""
-        if self.deadline is None or now < self.deadline:
-            return []
-        self.deadline = now + CHECK_INTERVAL_NS if self._unconfirmed else None
-        overdue = [stream for stream, has_waited in self._unconfirmed.items() if has_waited]
-        self._unconfirmed = dict.fromkeys(self._unconfirmed, True)
+        """Probe the streams that await a report, and repeat the outcomes of those that are answered."""
         effects: list[Effect] = []
-        for stream in overdue:
+        for stream in self._reminders.due(now):
             if stream.is_answered:
                 effects += self._completion.answer_duplicates(stream.accepted.table, stream.accepted.batch, set(), now)
             else:
@@ -140,7 +141,7 @@ class LiveStreams:
         if stream.sender.has_unsent:
             client.turns.remove(stream)
         client.in_transit_bytes -= stream.sender.in_transit_bytes
-        self._unconfirmed.pop(stream, None)
+        self._reminders.remove(stream)
         effects = self._send(client)
         if stream.outcome is not None and not stream.is_answered:
             effects += self._completion.on_finished(stream.outcome, now)  # only frees its capacity
@@ -170,8 +171,12 @@ class LiveStreams:
             sender = stream.sender
             in_transit_before = sender.in_transit_bytes
             frame = sender.send_next()
-            client.in_transit_bytes += sender.in_transit_bytes - in_transit_before
-            if client.in_transit_bytes > REPORT_ABOVE_BYTES or stream.outcome is not None:
+            size_bytes = sender.in_transit_bytes - in_transit_before
+            client.in_transit_bytes += size_bytes
+            stream.unreported_bytes += size_bytes
+            others_bytes = client.in_transit_bytes - sender.in_transit_bytes
+            if max(stream.unreported_bytes, others_bytes) > REPORT_ABOVE_BYTES or stream.outcome is not None:
+                stream.unreported_bytes = 0
                 frame = frame._replace(wants_report=True)
             effects.append(SendControl(sender.job.client, frame))
             if sender.has_unsent:
@@ -181,14 +186,8 @@ class LiveStreams:
     def _answer(self, stream: _Stream, now: int) -> list[Effect]:
         assert stream.outcome is not None, "only a finished stream is answered"
         stream.is_answered = True
-        self._unconfirmed.pop(stream, None)
-        self._await_report(stream, now)
+        self._reminders.restart(stream, now)
         return self._completion.on_finished(stream.outcome, now)
-
-    def _await_report(self, stream: _Stream, now: int) -> None:
-        self._unconfirmed.setdefault(stream, False)
-        if self.deadline is None:
-            self.deadline = now + CHECK_INTERVAL_NS
 
 
 def cut_notice(job: JobId) -> SendControl:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Callable, Protocol, Sequence
 
+from palm.core.control import LiveReport
 from palm.core.effect import Dial, Effect, HangUp, PublishRole, Resign, Send, WatchServer
 from palm.core.event import (
     BatchReceived,
@@ -23,6 +24,7 @@ from palm.core.event import (
     InstanceDown,
     InstancesListed,
     InstanceUp,
+    LiveYielded,
     Persisted,
     ReplicaSetRead,
     ReplicaSetWritten,
@@ -144,9 +146,9 @@ class StoreNode:
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         if (
-            type(event) is Finished
+            type(event) in (Finished, LiveYielded)
             or (type(event) is BatchReceived and not self._is_for_store(event.batch.header))
-            or (type(event) is ControlReceived and type(event.control) is Done)
+            or (type(event) is ControlReceived and type(event.control) in (Done, LiveReport))
         ):
             return self.filter_inner_effects(self.inner.handle(event, now), now)  # the store is not involved
         effects = [] if self.leadership.is_valid(now) else self._step_down()

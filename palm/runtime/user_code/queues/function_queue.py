@@ -97,6 +97,8 @@ class FunctionQueue:
         """
         self._coroutines: dict[_Call, Callable[[], None]] = {}
         """For each running coroutine, a function that cancels the abandoned ones among those that started with it."""
+        self._live_calls: dict[Invocation, _Call] = {}
+        """Those of them that are live generators. Thousands may be cancelled one by one, each without a search."""
         self._running = 0
         self._is_dispatching = False
         self._is_dispatch_scheduled = False
@@ -127,9 +129,10 @@ class FunctionQueue:
         for item in cancelled:
             self._report(item, Status.CANCELLED)
         self._reruns.drop_unwanted()
-        affected = (
-            call for call in self._coroutines if any(item.is_abandoned or item.is_requested for item in call.items)
-        )
+        candidates: Iterable[_Call] = self._coroutines
+        if self._options.live:
+            candidates = filter(None, map(self._live_calls.get, invocations))
+        affected = (call for call in candidates if any(item.is_abandoned or item.is_requested for item in call.items))
         for interrupt in dict.fromkeys(map(self._coroutines.__getitem__, affected)):
             interrupt()
 
@@ -215,6 +218,8 @@ class FunctionQueue:
         limit = None if self._is_batched else self._context.time_limit(calls[0].items[0].invocation.effect)
         cancel = self._context.executor.execute_async(self._run_async, calls, partial(self._on_return, calls), limit)
         self._coroutines.update(dict.fromkeys(calls, partial(cancel, take_interrupt)))
+        if self._options.live:
+            self._live_calls[calls[0].items[0].invocation] = calls[0]
         self._start_timer(calls[0], cancel)
 
     # -- timeouts -----------------------------------------------------------------------------------------------------
@@ -270,6 +275,8 @@ class FunctionQueue:
 
     def _on_return(self, calls: list[_Call], index: int, outcomes: Sequence[Any]) -> None:
         self._coroutines.pop(calls[index], None)
+        if self._live_calls:
+            self._live_calls.pop(calls[index].items[0].invocation, None)
         self._on_returns([(calls[index], outcomes)])
 
     def _on_returns(self, returned: Iterable[tuple[_Call, Sequence[Any]]]) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator, Sized
 from functools import partial
 from typing import Any, cast
 
@@ -45,7 +45,7 @@ class LiveOutlets:
 
     def open(self, effect: Invoke) -> None:
         """Prepare for a stream whose message is about to be queued."""
-        outlet = self._outlets[effect.invoke_id] = _Outlet(self._host, self._post, effect)
+        outlet = self._outlets[effect.invoke_id] = _Outlet(self._host, self._post, effect, self._outlets)
         if effect.expires is not None:
             # The generator may be idle, and the client's cancellation may be lost.
             outlet.expiry = self._host.call_at(effect.expires, partial(self._abandon, effect.batch.header.job))
@@ -104,9 +104,10 @@ class _Outlet:
     There is no lock. Each side sets its own fields before it reads the other's, so at least one of them sees both.
     """
 
-    def __init__(self, host: Host, post: Callable[..., None], effect: Invoke) -> None:
+    def __init__(self, host: Host, post: Callable[..., None], effect: Invoke, all_outlets: Sized) -> None:
         self._host = host
         self._post = post
+        self._all_outlets = all_outlets
         self._invoke_id = effect.invoke_id
         self._expires = effect.expires
         self._pending: deque[bytes] = deque()
@@ -210,11 +211,21 @@ class _Outlet:
         is_full = self._count >= self.max_results or self._bytes >= self.max_bytes
         if is_full or self._bytes >= self._urgent_at_bytes:  # waiting could not make a frame any fuller
             self._urgent_at_bytes = self._bytes + MAX_FRAME_BYTES
-            self._host.submit(self._send_now)
+            self._request_send()
         elif not self._is_send_due:
             self._is_send_due = True
-            self._host.submit(self._send_soon)
+            if self._host.now() < self._next_frame_at:
+                self._host.submit(self._send_soon)
+            else:
+                self._request_send()
         return not is_full
+
+    def _request_send(self) -> None:
+        """Send the pending results. If there are other streams, one wake-up of the event loop may serve several."""
+        if len(self._all_outlets) == 1:
+            self._host.submit_promptly(self._send_now)
+        else:
+            self._host.submit(self._send_now)
 
     def _must_wait(self, invocation: Invocation, wake: Callable[[], object]) -> bool:
         """Whether the generator must wait until `wake` is called. Raises JobCancelled if it must be closed."""
