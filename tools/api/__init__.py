@@ -65,7 +65,7 @@ TOPICS = {
     "testing": Topic(
         "Simulation API",
         "testing",
-        "explore WeakTestWarning Simulation simulate Harness Link Rollout",
+        "explore WeakTestWarning Simulation simulate Harness Link Rollout WebServer",
         module="palm.testing",
     ),
     "property-tests": Topic(
@@ -103,6 +103,7 @@ NOT_CONSTRUCTED = (
     "Task",
     "TaskInfo",
     "TaskTry",
+    "WebServer",
     "django.Backend",
     "django.Server",
     "self.message",

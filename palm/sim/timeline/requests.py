@@ -17,6 +17,8 @@ from palm.sim.user_code.effects import Process
 from palm.sim.user_code.origin import INHERITED, Message, Origin, SourceLine
 from palm.sim.user_code.user_files import is_user_file
 
+__tracebackhide__ = True  # for pytest, when the application's exception reaches the test
+
 _ID_SEGMENT = re.compile(r"[^/]*\d[^/]*")
 
 

@@ -20,6 +20,8 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.executor import UserEnvironment
 from palm.testing.web.connection import Connection
 
+__tracebackhide__ = True  # for pytest, when the application's exception reaches the test
+
 DRAIN_NS = 30 * NANOSECONDS
 """How long a graceful shutdown waits for the requests and the lifespan to end, as gunicorn does."""
 

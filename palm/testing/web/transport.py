@@ -24,6 +24,8 @@ from palm.testing.web.connection import Connection, Exchange
 from palm.testing.web.errors import ExplainedByFault, mark_escaped
 from palm.testing.web.server import ProcessPool
 
+__tracebackhide__ = True  # pytest then shows the application's frames right after those of httpx
+
 BASE_URL = "http://testserver"
 MAX_WAIT_S = 3600.0
 """The timeout of a request that has none, so that a test cannot hang."""
