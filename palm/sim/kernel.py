@@ -368,7 +368,7 @@ class Kernel:
             raise HarnessError(
                 f"use a simulated cluster in the thread that created it, not in {threading.current_thread().name!r}: "
                 "for concurrent calls use `sim.complete(...)` with `sim.async_client()`, and instead of FastAPI's "
-                "TestClient use `httpx.AsyncClient(transport=httpx.ASGITransport(app))` there"
+                "TestClient use `sim.serve_web(app)`, or `httpx.ASGITransport(app)` in that coroutine"
             )
         if self.running:
             raise HarnessError(

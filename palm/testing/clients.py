@@ -124,7 +124,7 @@ class ClientProcess(SimWorld):
             raise HarnessError(
                 "a simulated async client cannot be used on a real event loop, such as pytest-asyncio's or that of "
                 "FastAPI's TestClient: pass the coroutine to `sim.complete(...)`, or put @explore on the async test, "
-                "and reach a web application with `httpx.AsyncClient(transport=httpx.ASGITransport(app))`"
+                "and reach a web application with `sim.serve_web(app)` or `httpx.ASGITransport(app)`"
             )
 
     def create_signal(self) -> Signal:

@@ -274,6 +274,8 @@ def original_test(history):
 def _scenario_tree(
     recording: Recording, jobs: list[RecordedJob], name: str, about: str, messages: str, folder: Path
 ) -> Tree:
+    if any(spec.start_program for spec in recording.servers):
+        raise ValueError("a scenario cannot run a web application")
     if not jobs:
         raise ValueError("nothing was sent")
     if any(len(job.payloads) > MAX_PAYLOADS for job in jobs):

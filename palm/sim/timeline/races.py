@@ -9,6 +9,7 @@ from typing import NamedTuple
 from palm.sim.timeline.model import STORE_NOT_READY, Execution, Step
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
+from palm.sim.user_code.user_files import is_user_file
 
 MAX_COMPARED_EFFECTS = 100
 """How many effects of each function call are compared with those of the others, which takes quadratic time."""
@@ -27,7 +28,10 @@ class Race(NamedTuple):
     def lines_apart(self) -> tuple[SourceLine, SourceLine] | None:
         """If the read and the write have one source line, return the lines at which their stacks part."""
         pairs = zip(self.read.stack, self.write.stack, strict=False) if self.read.source == self.write.source else ()
-        return next(((read, write) for read, write in pairs if read != write), None)
+        apart = next(((read, write) for read, write in pairs if read != write), None)
+        if apart and self.call.request is not None and not all(is_user_file(line.file) for line in apart):
+            return None  # a web framework's lines would not help
+        return apart
 
 
 def likeliest_race(executions: Sequence[Execution]) -> Race | None:

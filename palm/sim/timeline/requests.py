@@ -14,7 +14,7 @@ from palm.sim.services.applications import Request
 from palm.sim.timeline.functions import record_error, report, report_blocking
 from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, RequestKey, Timeline
 from palm.sim.user_code.effects import Process
-from palm.sim.user_code.origin import INHERITED, Message, Origin, SourceLine
+from palm.sim.user_code.origin import INHERITED, SUSPENSION, Message, Origin, SourceLine, Suspension
 from palm.sim.user_code.user_files import is_user_file
 
 __tracebackhide__ = True  # for pytest, when the application's exception reaches the test
@@ -82,12 +82,15 @@ async def with_await_steps(execution: Execution, running: Coroutine[Any, Any, An
 @coroutine
 def _report_users_awaits(execution: Execution, running: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
     error: BaseException | None = None
+    SUSPENSION.set(suspension := Suspension())
     while True:
+        suspension.line = None
         try:
             future = running.send(None) if error is None else running.throw(error)
         except StopIteration as stop:
             return stop.value
-        line, error = _awaiting_line(running), None
+        error = None
+        line = suspension.line = _awaiting_line(running)
         is_in_effect = execution.open_effects > 0  # which is a step of its own
         try:
             yield future

@@ -5,6 +5,7 @@ from __future__ import annotations
 import linecache
 import sys
 from contextvars import ContextVar
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -54,9 +55,25 @@ source line that submitted it.
 """
 
 
+@dataclass(slots=True)
+class Suspension:
+    """The line of the user's code at which a task is suspended, or None while it runs or waits in a library."""
+
+    line: SourceLine | None = None
+
+
+SUSPENSION: ContextVar[Suspension | None] = ContextVar("palm.sim.suspension", default=None)
+"""The suspension of a web request's task. A thread that works for the task inherits it, as with Django's `aget`."""
+
+
 def current_origin() -> Origin:
     """Return the current message and the innermost line of the user's own code."""
-    return Origin(current_message(), _users_line() or INHERITED.get().source)
+    return Origin(current_message(), _users_line() or _awaiting_line() or INHERITED.get().source)
+
+
+def _awaiting_line() -> SourceLine | None:
+    suspension = SUSPENSION.get()
+    return None if suspension is None else suspension.line
 
 
 def current_stack() -> tuple[SourceLine, ...]:

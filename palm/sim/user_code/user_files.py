@@ -66,7 +66,11 @@ def _meet_imported_files(module_count: int) -> None:
 
 
 def has_users_class(value: object) -> bool:
-    return is_user_file(getattr(sys.modules.get(type(value).__module__), "__file__", None) or "<none>")
+    return is_users_class(type(value))
+
+
+def is_users_class(kind: type) -> bool:
+    return is_user_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<none>")
 
 
 @lru_cache(maxsize=65_536)

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import ast
 import dis
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from palm.sim.user_code.user_files import has_users_class, is_user_file
+from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class
 
 _METHOD = "serve_web"
 
@@ -38,7 +37,7 @@ def calls_serve_web(test_code: Iterable[object]) -> bool:
         elif kind in (MethodType, staticmethod, classmethod):
             pending.append(value.__func__)
         elif issubclass(kind, type):
-            pending += [*vars(value).values(), *value.__bases__] if _is_users_class(value) else []
+            pending += [*vars(value).values(), *value.__bases__] if is_users_class(value) else []
         elif has_users_class(value):
             pending.append(kind)
     return False
@@ -55,10 +54,6 @@ def _named_by(function: FunctionType, variables: set[str], attributes: set[str])
         yield (value := function.__globals__.get(name))
         if type(value) is ModuleType:
             yield from map(vars(value).get, attributes)
-
-
-def _is_users_class(kind: type) -> bool:
-    return is_user_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<none>")
 
 
 @lru_cache(maxsize=4096)

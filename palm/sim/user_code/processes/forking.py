@@ -177,11 +177,11 @@ def is_cache(value: object) -> bool:
 def is_application(value: object) -> bool:
     """Whether a value is an ASGI or WSGI application, judging by the conventional names of its parameters."""
     kind: type = type(value)
-    return _takes_requests(value) if kind is FunctionType else _is_application_class(kind)
+    return _takes_requests(value) if kind is FunctionType else is_application_class(kind)
 
 
 @lru_cache(maxsize=4096)
-def _is_application_class(kind: type) -> bool:
+def is_application_class(kind: type) -> bool:
     return any(_takes_requests(vars(base).get("__call__")) for base in kind.__mro__)
 
 

@@ -22,7 +22,7 @@ class ProcessState:
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
-        caches: The process's own copy of each `lru_cache`, if `ProcessCache` separates them.
+        caches: The `lru_cache` function that the process uses in place of each, if `ProcessCache` separates them.
         serial: The last number returned by `next_serial`.
     """
 

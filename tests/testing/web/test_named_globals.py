@@ -1,0 +1,18 @@
+"""The globals that a web test names or patches. They have their own file, because naming applies to a whole module."""
+
+from __future__ import annotations
+
+import pytest
+
+from palm.testing import explore
+from tests.testing.web.applications import fastapi_app, visitors
+
+pytestmark = pytest.mark.filterwarnings("ignore::palm.testing.WeakTestWarning")
+
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_a_cached_dependency_that_the_test_names_is_shared(sim):
+    visitors.cache_clear()
+    client = sim.serve_web(fastapi_app, instances=2).client()
+    assert [client.post("/visits").json() for _ in range(2)] == [[1, 1, 1, 1], [1, 1, 2, 1]]
+    assert visitors() == [1, 1]
