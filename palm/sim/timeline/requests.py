@@ -19,6 +19,8 @@ from palm.sim.user_code.user_files import is_user_file
 
 __tracebackhide__ = True  # for pytest, when the application's exception reaches the test
 
+ESCAPING = (Exception, asyncio.CancelledError, SystemExit)
+"""The exceptions that end a request, and leave its process running."""
 _ID_SEGMENT = re.compile(r"[^/]*\d[^/]*")
 
 
@@ -45,7 +47,7 @@ class RequestTrace:
         report_blocking(START, "starts")
         try:
             summary = handle()
-        except Exception as error:  # recorded, and raised again
+        except ESCAPING as error:  # recorded, and raised again
             report_blocking(RETURN, self._raised(error))
             raise
         report_blocking(RETURN, self._returned(summary))
@@ -55,7 +57,7 @@ class RequestTrace:
         await report(START, "starts")
         try:
             summary = await with_await_steps(self.execution, handle())
-        except Exception as error:  # recorded, and raised again
+        except ESCAPING as error:  # recorded, and raised again
             await report(RETURN, self._raised(error))
             raise
         await report(RETURN, self._returned(summary))
@@ -64,7 +66,7 @@ class RequestTrace:
         self._timeline.end(self.execution, "returned", summary)
         return f"responds {summary}"
 
-    def _raised(self, error: Exception) -> str:
+    def _raised(self, error: BaseException) -> str:
         text = record_error(self.execution, error)
         self._timeline.end(self.execution, "raised", text)
         return f"raises {text}"

@@ -15,7 +15,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.recorder import Recorder
 from palm.sim.services.applications import Application, Asgi, call_wsgi, is_asgi
 from palm.sim.timeline.model import Timeline
-from palm.sim.timeline.requests import RequestTrace
+from palm.sim.timeline.requests import ESCAPING, RequestTrace
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.executor import UserEnvironment
 from palm.testing.web.connection import Connection
@@ -133,14 +133,14 @@ class WebProcess:
         else:
             self._executor.execute_async(self._call_asgi, [connection], done)
 
-    def _call_wsgi(self, connection: Connection) -> Exception | None:
+    def _call_wsgi(self, connection: Connection) -> BaseException | None:
         def handle() -> str:
             call_wsgi(self._app, connection.exchange.mount, connection.exchange.request, connection)
             return connection.summary
 
         try:
             self._trace(connection).run(handle)
-        except Exception as error:  # it goes to the test
+        except ESCAPING as error:  # it goes to the test
             return error
         return None
 
@@ -152,7 +152,7 @@ class WebProcess:
 
         try:
             await self._trace(connection).arun(handle)
-        except Exception as error:  # it goes to the test
+        except ESCAPING as error:  # it goes to the test
             return error
         return None
 

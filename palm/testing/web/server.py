@@ -178,6 +178,6 @@ def check_arguments(cluster: Cluster, app: object, name: str, instances: int) ->
 def _takes_no_request(app: Application) -> bool:
     try:
         inspect.signature(app).bind(*[None] * (3 if is_asgi(app) else 2))
-    except TypeError:
+    except (TypeError, ValueError):  # the latter if it has no signature
         return True
     return False

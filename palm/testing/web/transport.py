@@ -53,22 +53,18 @@ _Steps = Generator[_Wait, None, Value]
 
 
 def blocking_client(pool: ProcessPool, raises: bool, options: dict[str, Any]) -> httpx.Client:
-    client = _create(httpx.Client, _Transport(pool, raises), options)
-    if not pool.sim.cluster.world.kernel.running:
-        _run(pool, _await_start(pool))
-    return client
+    return _create(httpx.Client, pool, raises, options)
 
 
 def async_client(pool: ProcessPool, raises: bool, options: dict[str, Any]) -> httpx.AsyncClient:
-    client = _create(httpx.AsyncClient, _Transport(pool, raises), options)
+    return _create(httpx.AsyncClient, pool, raises, options)
+
+
+def _create(kind: Callable[..., Value], pool: ProcessPool, raises: bool, options: dict[str, Any]) -> Value:
+    client = kind(transport=_Transport(pool, raises), **{"base_url": BASE_URL, "timeout": None, **options})
+    vars(client).update(app=pool.spec.make, websocket_connect=_refuse_websocket)  # as in Starlette's `TestClient`
     if not pool.sim.cluster.world.kernel.running:
         _run(pool, _await_start(pool))
-    return client
-
-
-def _create(kind: Callable[..., Value], transport: _Transport, options: dict[str, Any]) -> Value:
-    client = kind(transport=transport, **{"base_url": BASE_URL, "timeout": None, **options})
-    vars(client)["websocket_connect"] = _refuse_websocket  # the method of Starlette's `TestClient`
     return client
 
 
@@ -90,7 +86,7 @@ class _Transport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         return await _arun(self._pool, _Call(self._pool, request, self._raises).send())
 
     async def __aenter__(self) -> Self:
-        if self._pool.sim.cluster.world.kernel.running:  # otherwise `async_client` has waited
+        if self._pool.sim.cluster.world.kernel.running:  # otherwise `_create` has waited
             await _arun(self._pool, _await_start(self._pool))
         return self
 

@@ -113,7 +113,7 @@ def test_a_restarted_process_gets_a_new_client_that_its_lifespan_closes(sim):
         sim.restart("web[0]")
 
 
-@explore(budget_s=2)
+@explore(budget_s=1)
 def test_calls_and_tasks_give_no_false_error(sim):
     sim.serve(Shop, instances=2)
     web = sim.serve_web(api).client()

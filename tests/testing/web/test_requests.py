@@ -106,6 +106,16 @@ def test_an_exception_reaches_the_test_unless_it_declines(sim, create):
     assert web.client(raise_server_exceptions=False).get("/broken").status_code == 500
 
 
+@pytest.mark.parametrize("error", [asyncio.CancelledError, SystemExit])
+def test_a_handler_that_is_cancelled_or_exits_leaves_its_process_running(sim, error):
+    async def app(scope, receive, send):
+        if scope["type"] == "http":
+            raise error
+
+    client = sim.serve_web(app).client(raise_server_exceptions=False)
+    assert [client.get("/").status_code for _ in range(2)] == [500, 500]
+
+
 def test_a_timeout_applies_only_if_the_test_sets_one(sim, create):
     client = sim.serve_web(create()).client()
     assert client.get("/sleep").status_code == 200
@@ -197,9 +207,8 @@ def test_an_upgrade_replaces_the_application(sim):
 
 
 def test_an_override_applies_to_running_processes(sim):
-    app = create_fastapi()
-    client = sim.serve_web(app).client()
-    app.dependency_overrides[current_user] = lambda: "ann"
+    client = sim.serve_web(create_fastapi()).client()
+    client.app.dependency_overrides[current_user] = lambda: "ann"
     assert client.get("/user").json() == ["ann"]
 
 
