@@ -97,6 +97,11 @@ def test_names_for_the_next_release_are_those_of_the_reference() -> None:
     assert {"palm.Client.call", "palm.BadRequest", "palm.django.task", "palm.testing.explore"} <= recorded
 
 
+def test_reference_shows_no_internals() -> None:
+    text = "".join(api.pages().values())
+    assert re.findall(r"ForwardRef|<class '|typing\.Any|Internal:|--\w+ \('", text) == []
+
+
 def test_examples_in_docstrings_compile() -> None:
     for name, value in public():
         compile(api.sections(value).get("Example", ""), name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

@@ -7,11 +7,12 @@ such as docs/reference/journal.md#sqlite in a docstring becomes a link. A test f
 from __future__ import annotations
 
 import inspect
+import posixpath
 import re
 import textwrap
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Iterator, NamedTuple
+from typing import Any, ForwardRef, Iterator, NamedTuple
 
 from . import commands
 
@@ -110,6 +111,9 @@ NOT_CONSTRUCTED = (
 )
 """Classes whose instances come from a method, so that their constructor is not part of the API."""
 
+WITHOUT_MEMBERS = ("Harness",)
+"""Public classes that only PALM's own tests need. Their methods are documented in their docstrings alone."""
+
 FIRST_MEMBERS = ("call", "map", "run", "enqueue")
 """The recommended ways to send work, which come before a client's other members."""
 
@@ -118,7 +122,7 @@ PROPERTIES = (property, cached_property)
 LISTS = ("Args", "Attributes", "Raises")
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: .*)?\n)+)", re.MULTILINE)
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-PAGE_PATH = re.compile(r"docs/reference/([\w-]+\.md)(?:#([\w-]+))?")
+PAGE_PATH = re.compile(r"docs/((?:reference/)?[\w-]+\.md)(?:#([\w-]+))?")
 ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
 
 
@@ -226,7 +230,8 @@ def _page(topic: Topic, headings: dict[str, str], values: dict[str, Any]) -> str
 
 
 def _page_link(path: re.Match[str]) -> str:
-    return f"[{_title(REFERENCE / path[1], path[2])}]({path[0].removeprefix('docs/reference/')})"
+    target = posixpath.relpath(path[0], "docs/reference")
+    return f"[{_title(DOCS / path[1], path[2])}]({target})"
 
 
 def _title(page: Path, section: str | None = None) -> str:
@@ -247,6 +252,8 @@ def _entry(name: str, value: Any) -> Iterator[str]:
     if has_signature(name, value):
         yield f"```text\n{_signature(name, value)}\n```\n"
     yield _markdown(value)
+    if name in WITHOUT_MEMBERS:
+        return
     first = FIRST_MEMBERS if name.endswith("Client") else ()
     for member, method in sorted(members(value), key=lambda pair: (*first, pair[0]).index(pair[0])):
         yield f"### {name}.{member}\n"
@@ -275,17 +282,39 @@ def _signature(name: str, value: Any) -> str:
 def _parameters(signature: inspect.Signature, owner: Any) -> list[str]:
     """Format each parameter, and the markers `/` and `*`. Defaults that have no literal form become `...`."""
     shown = {name: one for name, one in signature.parameters.items() if name not in ("self", "cls")}
+    for name in _internal_names(owner):
+        shown.pop(name, None)
     bare = inspect.Signature([one.replace(annotation=one.empty, default=one.empty) for one in shown.values()])
     texts = []
     for text in re.findall(r"[\w*/]+", str(bare)):
         if parameter := shown.get(text.lstrip("*")):
-            # msgspec evaluates the annotations in a Struct's signature, and their form depends on Python's version.
-            is_source = isinstance(parameter.annotation, str)
-            text += f": {parameter.annotation if is_source else owner.__annotations__[parameter.name]}"
+            text += f": {_annotation(parameter, owner)}"
             if parameter.default is not parameter.empty:
                 text += " = " + re.sub(r"<.*>", "...", repr(parameter.default))
         texts.append(text)
     return texts
+
+
+def _internal_names(value: object) -> Iterator[str]:
+    """Yield the arguments and attributes whose description begins with "Internal:"."""
+    for title in ("Args", "Attributes"):
+        for name, words in ITEM.findall(sections(value).get(title, "")):
+            if words.startswith("Internal:"):
+                yield name
+
+
+def _annotation(parameter: inspect.Parameter, owner: Any) -> str:
+    """Return a parameter's annotation as the source code spells it."""
+    annotation = parameter.annotation
+    if not isinstance(annotation, str):
+        # msgspec evaluates the annotations in a Struct's signature, and their form depends on Python's version.
+        annotation = owner.__annotations__[parameter.name]
+    if isinstance(annotation, ForwardRef):  # the field of a NamedTuple
+        return annotation.__forward_arg__
+    if isinstance(annotation, str):
+        return annotation
+    # The module lacks `from __future__ import annotations`, so the names have their modules as a prefix.
+    return re.sub(r"\b(\w+\.)+", "", inspect.formatannotation(annotation))
 
 
 def _markdown(value: object) -> str:
@@ -299,7 +328,8 @@ def _section(match: re.Match[str]) -> str:
     items = ITEM.findall(body) if title in LISTS else []
     if not items:
         return f"**{title}:** {' '.join(body.split())}\n\n"
-    return f"**{title}**\n\n" + "".join(f"- `{name}`: {' '.join(words.split())}\n" for name, words in items) + "\n"
+    lines = [f"- `{name}`: {' '.join(words.split())}\n" for name, words in items if not words.startswith("Internal:")]
+    return f"**{title}**\n\n{''.join(lines)}\n"
 
 
 def _docstring(value: object) -> str:
