@@ -252,6 +252,8 @@ def describe_failure(failure):
     error = failure.error
     text = str(error).partition("\n")[0]
     text = re.sub(r"(rejected a result: the column '\w+').*", r"\1", text)  # the reasons were reworded after 0.10.0
+    if "cannot read its payload" in text:  # releases up to 0.10.0 added the function's source location
+        text = re.sub(r" \([^()]*, line \d+\)", "", text)
     return f"{failure.id.split(':', 2)[2]} {failure.payload!r} {type(error).__name__} {text}"
 
 
