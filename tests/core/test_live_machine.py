@@ -172,8 +172,11 @@ class LiveStreamsModel(RuleBasedStateMachine):
 
     # -- readers and generators ---------------------------------------------------------------------------------------
 
-    @initialize(count=st.sampled_from([5, 1]), size=st.sampled_from([LARGEST, 400_000, 9]))
-    def connect(self, count: int, size: int) -> None:
+    @initialize(
+        count=st.sampled_from([5, 1]), size=st.sampled_from([LARGEST, 400_000, 9]), may_end_streams=st.booleans()
+    )
+    def connect(self, count: int, size: int, may_end_streams: bool) -> None:
+        self.may_end_streams = may_end_streams  # otherwise few streams would last until the final check
         for _ in range(count):
             self.open()
         self.deliver_all()
@@ -221,6 +224,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
             reach("an end with results in transit")
         self.end_generator(stream)
 
+    @precondition(lambda self: self.may_end_streams)
     @rule(index=STREAMS)
     def close(self, index: int) -> None:
         self.stream(index).may_fail = True
@@ -271,11 +275,12 @@ class LiveStreamsModel(RuleBasedStateMachine):
             self.deliver_all()
         for index in range(len(self.streams)):
             self.read(index, 100)
-        if is_lease_lost:
+        if is_lease_lost and self.may_end_streams:
             self.settle(3, lambda stream: self.client._live.deadline is None)
             self.expire_lease_of_client()
         self.network.clear()
 
+    @precondition(lambda self: self.may_end_streams)
     @rule()
     def expire_lease_of_client(self) -> None:
         for stream in self.streams:
@@ -283,6 +288,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
         self.break_connection()
         self.post(SERVER, ClientGone(CLIENT))
 
+    @precondition(lambda self: self.may_end_streams)
     @rule()
     def cut_streams(self) -> None:
         for stream in self.streams:
@@ -339,6 +345,9 @@ class LiveStreamsModel(RuleBasedStateMachine):
             assert all(stream.outcome is not None for stream in self.streams if stream.invoke_id is not None)
             return
         self.settle(45, is_caught_up)
+        self.fill_all_windows(400_000)
+        self.interrupt_quiet_streams(is_lease_lost=False)  # among the rules, later traffic usually hides this loss
+        self.settle(3, is_caught_up)
         self.settle(3, lambda stream: self.server._live.deadline is None and self.client._live.deadline is None)
         for stream in self.streams:
             self.end_generator(stream)

@@ -225,6 +225,23 @@ def test_many_streams_share_a_slow_link_without_sending_anything_twice(sim, log:
     assert 24 <= sim.now - began < 26
 
 
+def test_window_grows_only_for_a_reader_that_keeps_up(sim, log: Log) -> None:
+    """The fast reader needs about one round trip for each 16 MiB, and the slow one has far less waiting for it."""
+    sim.inject("slow", link="client <-> feed[0]", by=0.05, seconds=100)
+    client = sim.client()
+    client.call("feed.echo", "")
+    began = sim.now
+    assert sum(1 for _ in client.stream("feed.count", {"to": 84, "size": 1 << 20})) == 84
+    assert sim.now - began < 9 * 0.1
+
+    slow = client.stream("feed.count", {"size": 1 << 20})
+    for _ in range(30):
+        next(slow)
+        sim.run(0.2)
+    assert log.yields - 84 - 30 <= 8
+    slow.close()
+
+
 def test_lost_message_is_sent_again(sim, log: Log) -> None:
     client = sim.client()
     client.call("feed.echo", "")

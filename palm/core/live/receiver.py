@@ -6,6 +6,9 @@ from palm.core.control import LiveReport, LiveResults
 from palm.core.identity import JobId
 from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS, MAX_WINDOW_BYTES, MAX_WINDOW_RESULTS
 
+GROWTH = 3
+"""The window grows by this multiple of what is read, so that it can reach its maximum within one round trip."""
+
 
 class LiveReceiver:
     """Passes on each result once and in order, and keeps the window of unread results.
@@ -59,8 +62,8 @@ class LiveReceiver:
         has_few_results = self._received - self._read <= self._window // 2
         has_few_bytes = self._received_bytes - self._read_bytes <= self._window_bytes // 2
         if has_few_results and has_few_bytes:
-            self._window = min(self._window + count, MAX_WINDOW_RESULTS)
-            self._window_bytes = min(self._window_bytes + size_bytes, MAX_WINDOW_BYTES)
+            self._window = min(self._window + GROWTH * count, MAX_WINDOW_RESULTS)
+            self._window_bytes = min(self._window_bytes + GROWTH * size_bytes, MAX_WINDOW_BYTES)
 
     def report(self, *, wants_reply: bool = False) -> LiveReport:
         _, incarnation, number = self._job
