@@ -164,9 +164,12 @@ ROWS = {
 }
 
 HEADLINES = {
-    "stream": "100-byte messages through one server",
-    "call": "One call at a time",
-    "word_count_copies": "Word count of 20 copies of Python's standard library",
+    "unary_plain": "One call at a time",
+    "unary_async": "The same with `async def`",
+    "live_rate": "A stream of small results, `live=True`",
+    "live_1m": "The same with results of 1 MiB",
+    "serving": "A batched model that sleeps, over HTTP",
+    "word_count_copies": "Word count of 20 copies of Python's library",
     "everyday_ordinary": "A million CSV rows to Parquet",
     "everyday_rpc": "The same with `direct=True`",
     "table_wide": "A column added to three million rows, direct, `chunk=50_000`",

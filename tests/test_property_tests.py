@@ -1,4 +1,4 @@
-"""Follows the guide to property-based tests, and runs the README's test and fix."""
+"""Follows the guide to property-based tests, and runs the README's test."""
 
 from __future__ import annotations
 
@@ -58,13 +58,3 @@ def test_property_of_the_readme_holds(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(5))
     done = command(tmp_path, "pytest test_text.py")
     assert done.returncode == 0, done.stdout
-
-
-@pytest.mark.long
-def test_fix_in_the_readme_passes_palm_check(tmp_path: Path) -> None:
-    blocks = code_blocks((DOCS.parent / "README.md").read_text(encoding="utf-8"))
-    [server] = [text for _, text in blocks if text.startswith("# seats.py")]
-    [fix] = [text for _, text in blocks if "put_if_absent" in text]
-    (tmp_path / "seats.py").write_text(server.partition("    @palm.rpc")[0] + textwrap.indent(fix, "    "))
-    done = command(tmp_path, "palm check seats.py")
-    assert done.returncode == 0 and "0 errors, 0 questions. Checked 1 of 1" in done.stdout, done.stdout

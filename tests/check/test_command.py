@@ -7,6 +7,7 @@ import re
 import shlex
 import subprocess
 import sys
+import textwrap
 import tomllib
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from palm.errors import BadRequest
 from palm.testing.checker.accepted import accept, read_accepted
 
 ROOT = Path(__file__).parents[2]
+SEATS = "tests/check/seats.md"
 
 
 def example_of(page, folder):
@@ -27,7 +29,7 @@ def example_of(page, folder):
     return shlex.split(command), output
 
 
-@pytest.mark.parametrize("page", ["README.md", pytest.param("docs/check.md", marks=pytest.mark.long)])
+@pytest.mark.parametrize("page", [SEATS, pytest.param("docs/check.md", marks=pytest.mark.long)])
 def test_example_prints_the_output_on_its_page(check, tmp_path, page):
     arguments, output = example_of(page, tmp_path)
     done = check(*arguments)
@@ -36,7 +38,7 @@ def test_example_prints_the_output_on_its_page(check, tmp_path, page):
 
 
 def test_replay_repeats_the_finding_and_writes_its_report(check, tmp_path):
-    output = example_of("README.md", tmp_path)[1]
+    output = example_of(SEATS, tmp_path)[1]
     replay = shlex.split(re.search(r"replay: palm check (.*)", output)[1])
     done = check(*replay, "--html", "pages")
     assert done.returncode == 1 and done.stdout.startswith(output.partition("  `")[0])
@@ -59,7 +61,7 @@ def test_replay_repeats_the_finding_whatever_the_hash_seed(check_server, service
 
 @pytest.mark.long
 def test_written_test_fails_until_the_bug_is_fixed(check, tmp_path):
-    arguments, _ = example_of("README.md", tmp_path)
+    arguments, _ = example_of(SEATS, tmp_path)
     check(*arguments, "--write-test", "tests/test_findings.py")
     command = [sys.executable, "-m", "pytest", "-q", "tests"]
     assert "error: race in" in subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
@@ -71,7 +73,7 @@ def test_written_test_fails_until_the_bug_is_fixed(check, tmp_path):
 
 @pytest.mark.long
 def test_terminal_shows_a_progress_bar(tmp_path):
-    arguments, _ = example_of("README.md", tmp_path)
+    arguments, _ = example_of(SEATS, tmp_path)
     reader, terminal = pty.openpty()
     command = [sys.executable, "-m", "palm", "check", *arguments, "--max-runs=3"]
     subprocess.run(command, cwd=tmp_path, env=os.environ | {"TERM": "xterm"}, stdout=subprocess.PIPE, stderr=terminal)
@@ -125,3 +127,13 @@ def test_file_that_cannot_be_edited_stays_as_it_is(tmp_path):
     with pytest.raises(BadRequest, match="yourself"):
         accept(file, ["shop.pay:mail"])
     assert file.read_text() == text
+
+
+@pytest.mark.long
+def test_atomic_write_passes(check, tmp_path):
+    arguments, _ = example_of(SEATS, tmp_path)
+    [fix] = re.findall(r"^```py\n(.*?)^```", (ROOT / SEATS).read_text(), re.DOTALL | re.MULTILINE)
+    server = tmp_path / "seats.py"
+    server.write_text(server.read_text().partition("    @palm.rpc")[0] + textwrap.indent(fix, "    "))
+    done = check(*arguments)
+    assert done.returncode == 0 and "0 errors, 0 questions. Checked 1 of 1" in done.stdout, done.stdout
