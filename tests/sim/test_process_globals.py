@@ -2,10 +2,11 @@
 
 from types import ModuleType
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.sim.user_code.processes.process_globals import ProcessGlobals
+from palm.sim.user_code.processes.process_globals import ProcessGlobals, Sharing
 
 SOURCE = """
 from collections import OrderedDict, deque
@@ -61,3 +62,23 @@ def test_each_process_sees_only_its_own_changes(steps):
         assert eval(STATE, vars(shared)) == eval(STATE, vars(separate[process]))
         for module in (shared, separate[process]):
             exec(change, vars(module))
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_changes_of_an_import_to_another_module_outlast_the_run(is_nested, is_shared):
+    """Django imports its URLs in the first request, and they import the routers that they then attach."""
+    state = ProcessGlobals(lambda holder: Sharing(shared={"table"} if is_shared else ()))
+    inner = load()
+    state.watch([ModuleType("test")] if is_nested else [inner])
+
+    def import_outer():
+        if is_nested:
+            state.import_for_all(inner, lambda: None)
+        inner.table["route"] = 1
+
+    state.fork("a")
+    state.import_for_all(ModuleType("outer"), import_outer)
+    inner.table["request"] = 2
+    state.reset()
+    assert inner.table == {"a": 0, "route": 1}

@@ -18,6 +18,7 @@ from types import CellType, FunctionType, MemberDescriptorType, MethodType, Modu
 from typing import Any
 
 from palm.sim.user_code.patching.references import ModuleScan
+from palm.sim.user_code.processes.mapped_classes import is_mapped, mapping_attributes
 from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
 
 Contents = tuple[Any, ...]
@@ -61,15 +62,20 @@ class Snapshot:
 
 
 def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
-    """Return the variables of a module or class, except for the names in `skipped` and imported modules."""
+    """Return the variables of a module or class, except for the names in `skipped` and imported modules.
+
+    If SQLAlchemy maps the class later, the attributes that it sets are included, whatever their names.
+    """
 
     def variables() -> dict[str, Any]:
-        return {
+        return mapping_attributes(holder) | {
             name: value
             for name, value in vars(holder).items()
             if name not in skipped and name[-2:] != "__" and type(value) is not ModuleType
         }
 
+    included = variables()
+    excluded = {name: value for name, value in vars(holder).items() if name not in included}
     keys: Contents = ()
     values: Contents = ()
     filtered: Contents = ()
@@ -84,8 +90,12 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
 
     def write(contents: Contents) -> None:
         before, after = variables(), dict(_pairs(contents))
+        is_mapped_now = is_mapped(holder)
         for name in before.keys() - after.keys():
-            delattr(holder, name)
+            if name in excluded and is_mapped_now:  # such as the class's own `__init__`
+                setattr(holder, name, excluded[name])
+            else:
+                delattr(holder, name)
         for name, value in after.items():
             if name not in before or before[name] is not value:
                 setattr(holder, name, value)

@@ -27,7 +27,12 @@ from palm.sim.user_code.processes.forking import (
     is_peewee_database,
     replace_pool,
 )
-from palm.sim.user_code.processes.mapped_classes import is_mapped
+from palm.sim.user_code.processes.mapped_classes import (
+    finish_mappings,
+    is_empty_registry,
+    is_mapped,
+    without_empty_registry,
+)
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
     Part,
@@ -69,6 +74,8 @@ class ProcessGlobals:
         self._current: object = None
         self._initial: list[tuple[Part, Contents]] = []
         """The contents that `reset` restores."""
+        self._shared_parts: list[Part] = []
+        """The parts that are reset, but never swapped."""
         self._active: set[int] = set()
         """The indexes of the parts that each switch reads, because their owners have changed before."""
         self._idle: Snapshot | None = None
@@ -76,6 +83,7 @@ class ProcessGlobals:
         self._seen: dict[int, object] = {}
         self._shared: set[int] = set()
         self._engines: list[Any] = []
+        self._plain_classes: list[type] = []
         self._caches: list[Any] = []
 
     def watch(self, modules: Iterable[ModuleType], objects: Iterable[Any] = ()) -> None:
@@ -86,19 +94,25 @@ class ProcessGlobals:
         process = self._current
         self.switch_to(None)
         classes = {id(kind): kind for module in new for kind in _classes_of(module)}.values()
-        holders: list[ModuleType | type] = [*new, *filter(_is_plain_class, classes)]
+        plain_classes = list(filter(_is_plain_class, classes))
+        self._plain_classes += plain_classes
+        holders: list[ModuleType | type] = [*new, *plain_classes]
         self._seen.update((id(module), module) for module in new)
         known_engines = len(self._engines)
         sharings = [(holder, self._sharing(holder)) for holder in holders]
         # A model class of an ORM is tied to registries in its library, which all processes share.
         self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind)])
-        self._share([vars(holder).get(name) for holder, sharing in sharings for name in sharing.kept])
-        resettable = self._share([vars(holder).get(name) for holder, sharing in sharings for name in sharing.shared])
-        resettable += [namespace(holder, sharing.kept) for holder, sharing in sharings]
+        kept = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.kept]
+        shared = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.shared]
+        registries = list(filter(is_empty_registry, shared))  # each process fills its own, even if the test names it
+        self._share(list(map(without_empty_registry, kept)))
+        shared_parts = self._share(list(map(without_empty_registry, shared)))
+        resettable = shared_parts + [namespace(holder, sharing.kept) for holder, sharing in sharings]
         private = [namespace(holder, sharing.shared) for holder, sharing in sharings]
         values = [value for part in private for value in part.read()]
-        private += self._search([*values, *objects, *self._engines[known_engines:]])
+        private += self._search([*values, *objects, *self._engines[known_engines:], *registries])
         self.parts += private
+        self._shared_parts += shared_parts
         self._idle = None
         self._saved[None] += [part.read() for part in private]
         self._initial += [(part, part.read()) for part in (*resettable, *private)]
@@ -108,6 +122,7 @@ class ProcessGlobals:
     def fork(self, process: object) -> None:
         """Give a new process a copy of the test's current state, and switch to it."""
         self.switch_to(None)
+        finish_mappings(self._plain_classes)
         self._save()
         self._saved[process] = []
         self.switch_to(process)
@@ -134,6 +149,7 @@ class ProcessGlobals:
         """Run an import, which happens only once, and apply its changes to all processes and later runs."""
         with self.changing_all() as added:
             load()
+            finish_mappings(self._plain_classes)
         self.watch([module], added)
 
     @contextmanager
@@ -141,8 +157,14 @@ class ProcessGlobals:
         """Apply the changes of the `with` block to all processes and later runs. Yields a list for the new contents."""
         with self.outside_processes():
             before, added = list(self._save()), list[Any]()
+            shared_before = [(part, part.read()) for part in self._shared_parts]
+            known = len(self._initial)
             yield added
             self.switch_to(None)
+            # An import may also change shared objects, and the modules that it has imported itself.
+            for part, old in [*shared_before, *self._initial[known:]]:
+                if not is_same(new := part.read(), old):
+                    self._initial.append((part, new))
             for index, (old, new) in enumerate(zip(before, self._save(), strict=False)):
                 if new is not old:
                     added += new
@@ -220,6 +242,8 @@ class ProcessGlobals:
             if id(value) in self._seen or id(value) in skipped or is_opaque(value) or self._is_skipped(value):
                 continue
             if not is_in_library and _is_library_object(value):
+                if is_empty_registry(value):  # its tables may be so many that they stay shared, but it must not
+                    found += self._search([value.metadata])
                 found += self._search([value], is_in_library=True)
                 continue
             self._seen[id(value)] = value
