@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import time
@@ -11,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from random import Random
 from typing import NamedTuple
+from weakref import WeakSet
 
 import pytest
 
@@ -203,6 +205,46 @@ def test_each_part_counts_against_the_rate(kind, send, options):
     assert len(model.calls) > 10
     gaps = [later.at - earlier.at for earlier, later in pairwise(model.calls)]
     assert min(gaps) > 0.45
+
+
+@pytest.mark.parametrize(("kind", "options"), [("def", {"retries": 1}), ("process", {"bisect": True})], ids=str)
+def test_backlog_does_not_take_the_whole_rate_from_the_parts(kind, options):
+    model = Model()
+    texts = [f"{'refused' if number == 10 else 'good'} {number}" for number in range(100)]
+
+    run(model.server(kind, batch=4, rate="5/s", concurrency=4, **options), as_calls, texts)
+
+    with_bad_text = [position for position, call in enumerate(model.calls) if "refused 10" in call.texts]
+    assert 0 < with_bad_text[-1] - with_bad_text[0] <= 6
+    assert min(later.at - earlier.at for earlier, later in pairwise(model.calls)) > 0.18
+
+
+@pytest.mark.parametrize("kind", ["def", "async"])
+@pytest.mark.parametrize(("middleware", "error"), [(False, MemoryError), (True, MemoryError), (True, KeyError)])
+def test_failed_batch_frees_its_memory_before_the_halves_run(kind, middleware, error):
+    """Otherwise the halves of a batch that exhausts a GPU would fail too. The middleware replaces a KeyError."""
+    tensors, held = WeakSet(), []
+
+    class Tensor:
+        pass
+
+    class Large(Model):
+        def results_for(self, texts, tries):
+            held.append(len(tensors))
+            tensor = Tensor()
+            tensors.add(tensor)
+            if len(texts) > 2:
+                raise error("out of memory")
+            return texts
+
+    gc.disable()
+    try:
+        outcomes = run(Large().server(kind, middleware=middleware, batch=8, bisect=True), as_calls, EIGHT)
+    finally:
+        gc.enable()
+
+    assert outcomes == EIGHT
+    assert held == [0] * 7
 
 
 @pytest.mark.parametrize("kind", KINDS)

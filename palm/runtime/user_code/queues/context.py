@@ -58,8 +58,8 @@ class CallContext:
     in_order: bool
     """Whether this server must run each job's messages in the order in which they were sent."""
     use_rate: Callable[[str], int | None]
-    """Counts one more call of a function against its rate limit, and returns None. If the limit allows no call now, it
-    counts nothing, and returns the time at which to ask again.
+    """Counts one more call of a function against its rate limit, and returns the time at which that call may start,
+    or None if it may start now. The call keeps its turn, so that a backlog of new messages cannot starve it.
     """
 
     def time_limit(self, effect: Invoke) -> int | None:

@@ -22,7 +22,7 @@ class Reruns(Generic[M]):
 
     Args:
         report_if_unwanted: Reports the status of a cancelled or expired message, and returns whether it was one.
-        dispatch: Called when the function's rate limit may allow the next part to start.
+        dispatch: Called when the function's rate limit allows the next part to start.
     """
 
     def __init__(
@@ -40,6 +40,8 @@ class Reruns(Generic[M]):
         self._report_if_unwanted = report_if_unwanted
         self._dispatch = dispatch
         self._is_waiting_for_rate = False
+        self._has_turn = False
+        """Whether the rate limit has already counted the next part's call, and allows it now."""
 
     def add(self, messages: list[M]) -> None:
         """Split the messages of a failed batch into halves with `bisect`, and otherwise into single messages."""
@@ -56,6 +58,9 @@ class Reruns(Generic[M]):
             part = self._without_unwanted(self.parts.popleft())
             if not part:
                 continue
+            if self._has_turn:
+                self._has_turn = False
+                return part
             allowed_at = self._context.use_rate(self._name)
             if allowed_at is None:
                 return part
@@ -72,4 +77,6 @@ class Reruns(Generic[M]):
 
     def _resume(self) -> None:
         self._is_waiting_for_rate = False
+        self._has_turn = True
         self._dispatch()
+        self._has_turn = False  # if it were used later, the call could start too close to another
