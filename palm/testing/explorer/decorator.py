@@ -144,12 +144,15 @@ def _wrap_test(
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
         __tracebackhide__ = True
-        arguments = _arguments_by_name(outer.bind(*args, **kwargs))
+        arguments = _arguments_by_name(outer.bind_partial(*args, **kwargs))  # `@patch` adds the missing ones
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
             __tracebackhide__ = True
             fresh = {name: fixtures.get(name, value) for name, value in arguments.items()}
-            result = test(**{**fresh, **({"sim": sim} if "sim" in signature.parameters else {})})
+            if "sim" in signature.parameters:
+                fresh["sim"] = sim
+            positional = _pop_positional(fresh, signature, len(args))
+            result = test(*positional, **fresh)
             if inspect.iscoroutine(result):
                 sim.complete(result)
 
@@ -168,6 +171,19 @@ def _arguments_by_name(bound: inspect.BoundArguments) -> dict[str, Any]:
     for name, value in bound.arguments.items():
         named |= value if bound.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
     return named
+
+
+def _pop_positional(arguments: dict[str, Any], signature: inspect.Signature, count: int) -> list[Any]:
+    """Remove and return the first `count` arguments, which the test's other decorators may need by position."""
+    positional: list[Any] = []
+    for name, parameter in signature.parameters.items():
+        if len(positional) >= count or name == "sim":
+            break
+        if parameter.kind is inspect.Parameter.VAR_POSITIONAL:
+            positional += arguments.pop(name)
+        else:
+            positional.append(arguments.pop(name))
+    return positional
 
 
 def _explore(runner: Runner, options: Options, session: Session, arguments: Mapping[str, Any]) -> None:
