@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from palm.core.route import Stage
 from palm.core.text.names import is_name
-from palm.errors import PalmError
+from palm.errors import PalmError, WaitTimeout
 from palm.gateway.drain import Drain
 from palm.gateway.remote import RemoteClient
 from palm.messaging.jobs.async_results import AsyncResults
@@ -27,6 +27,9 @@ _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 _MIN_TIMEOUT_S = 0.001
 _MAX_TIMEOUT_S = 1e8
 """A client accepts only limits above 0 and below 1e9 s. A gRPC deadline may have passed, or be centuries away."""
+
+_SEARCH_SHARE = 0.8
+"""The part of a deadline for which a call waits for a missing server. The rest lets UNAVAILABLE reach the stub."""
 
 _BYTES_OR_NONE: Any = bytes | None
 
@@ -66,7 +69,7 @@ async def run_method(
     if not client.known_instances(method.server):
         # The names and types of the functions are known only once the server has been found.
         with drain.interruptible():
-            await client.call(f"{method.server}._ping", b"", timeout=_as_limit(time_left_s()))
+            await _find_server(client, method.server, time_left_s())
     stage = _choose_function(client, method)
     declared, limit_s = client.declared_types(stage), _as_limit(time_left_s())
     options: dict[str, Any] = {"timeout": limit_s, "deadline": limit_s, "headers": headers, "affinity": affinity}
@@ -86,6 +89,17 @@ async def run_method(
     except PalmError as error:
         client.forbid_retry(error, str(stage))
         raise
+
+
+async def _find_server(client: RemoteClient, server: str, time_left_s: float | None) -> None:
+    """Wait until the client knows the server's instances. Raises a PalmError if none registers in time."""
+    if time_left_s is not None:
+        time_left_s *= _SEARCH_SHARE
+    try:
+        await client.call(f"{server}._ping", b"", timeout=_as_limit(time_left_s))
+    except WaitTimeout:
+        if not client.known_instances(server):
+            raise
 
 
 async def _next_result(results: AsyncResults[bytes], drain: Drain) -> bytes | None:

@@ -6,6 +6,7 @@ import importlib
 import json
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -19,6 +20,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
+from palm.gateway.rpc import END_OF_REQUESTS_S
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx
@@ -132,6 +134,14 @@ def test_missing_server_is_unavailable(served: Served, shop: Generated, request_
     assert error.code() == StatusCode.UNAVAILABLE and "'absent'" in error.details()
 
 
+def test_missing_server_is_unavailable_within_a_short_deadline(
+    served: Served, shop: Generated, request_of: Any
+) -> None:
+    with grpc.insecure_channel(address(gateway(served.cluster, "--grpc-port", "0", "--wait", "60"))) as channel:
+        error = failure(shop.stubs.AbsentStub(channel).Get, request_of(), timeout=4)
+    assert error.code() == StatusCode.UNAVAILABLE and "absent" in error.details()
+
+
 @pytest.mark.parametrize(
     "path",
     [
@@ -169,6 +179,50 @@ def test_requests_that_stay_open_are_refused(ads: Any, request_of: Any, count: C
     has_failed.set()
     assert (error.code(), count("uploaded")) == (StatusCode.UNIMPLEMENTED, 0)
     assert time.monotonic() - started_s >= 2
+
+
+def test_abandoned_stream_of_requests_does_not_run_the_function(
+    ads: Any, request_of: Any, count: Callable[[str], int]
+) -> None:
+    """To a gRPC server, the end of a call looks like the end of its requests."""
+    have_failed = threading.Event()
+
+    def requests() -> Iterator[Any]:
+        yield request_of()
+        have_failed.wait()
+
+    for _ in range(3):
+        calls = [ads.Upload.future(requests(), timeout=0.5) for _ in range(40)]
+        assert StatusCode.OK not in [call.code() for call in calls]
+    have_failed.set()
+    assert count("uploaded") == 0
+
+
+def test_pause_of_the_gateway_is_not_taken_for_open_requests(served: Served, request_of: Any) -> None:
+    may_end = threading.Event()
+
+    def requests() -> Iterator[Any]:
+        yield request_of(text="boat")
+        may_end.wait()
+
+    with grpc.insecure_channel(address(served)) as channel:
+        method = channel.stream_unary("/shop.v1.AdService/GetAds", request_of.SerializeToString)
+        calls = [method.future(requests()) for _ in range(5)]
+        channel.unary_unary("/shop.v1.AdService/GetAds")(b"")  # the earlier calls have arrived too
+        served.gateway.process.send_signal(signal.SIGSTOP)
+        time.sleep(END_OF_REQUESTS_S)
+        served.gateway.process.send_signal(signal.SIGCONT)
+        channel.unary_unary("/shop.v1.AdService/GetAds")(b"")  # the gateway's overdue timers have fired
+        may_end.set()
+        assert {call.code() for call in calls} == {StatusCode.OK}
+
+
+def test_keepalive_pings_do_not_cut_a_silent_stream(served: Served, shop: Generated, request_of: Any) -> None:
+    """By default, a gRPC server closes the connection at the fourth ping."""
+    options = [("grpc.keepalive_time_ms", 1000), ("grpc.http2.max_pings_without_data", 0)]
+    with grpc.insecure_channel(address(served), options) as channel:
+        error = failure(shop.stubs.AdServiceStub(channel).Watch, request_of(text="pinged", count=1), timeout=5)
+    assert error.code() == StatusCode.DEADLINE_EXCEEDED
 
 
 def test_function_sees_the_deadline_and_the_forwarded_metadata(ads: Any, request_of: Any) -> None:
