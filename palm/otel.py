@@ -20,6 +20,8 @@ from palm.payloads.answers import checked, is_answer
 from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
 from palm.runtime.user_code.results.routing import RefusedResult
+from palm.runtime.user_code.results.tracebacks import format_own_traceback
+from palm.wire.failure import TEXT_BYTES, shorten_if_long
 
 _STANDARD_PROPAGATOR = re.compile(r"\b(tracecontext|baggage|b3|b3multi|jaeger|xray|ottrace)\b", re.IGNORECASE)
 
@@ -213,12 +215,26 @@ class _Tracing:
                 raise
             name = error.kind if isinstance(error, HandlerFailed | RefusedResult) else type(error).__name__
             span.set_attribute("error.type", name)
-            span.set_status(trace.StatusCode.ERROR, str(error))
-            span.record_exception(error)
+            _record_error(span, error)
             raise
         finally:
             context.detach(token)
             span.end()
+
+
+def _record_error(span: trace.Span, error: BaseException) -> None:
+    """Mark a span as failed. A long text is shortened, because a collector rejects a whole batch that is too large."""
+    text = str(error)
+    span.set_status(trace.StatusCode.ERROR, shorten_if_long(text, TEXT_BYTES))
+    if len(text) <= TEXT_BYTES:
+        span.record_exception(error)
+        return
+    attributes = {
+        "exception.type": type(error).__qualname__,
+        "exception.message": shorten_if_long(text, TEXT_BYTES),
+        "exception.stacktrace": format_own_traceback(error, error.__traceback__),
+    }
+    span.add_event("exception", attributes)
 
 
 def _rpc_attributes(server: str, function: str) -> dict[str, Any]:

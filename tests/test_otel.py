@@ -193,3 +193,13 @@ def test_propagator_names_ignore_case(monkeypatch) -> None:
     monkeypatch.setenv("OTEL_PROPAGATORS", "TraceContext")  # read once, on import
     program = "import palm.otel; print(*sorted(palm.otel.propagate.get_global_textmap().fields))"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "traceparent tracestate\n"
+
+
+def test_error_that_quotes_a_long_input_is_shortened(traces: Traces) -> None:
+    with simulate(Stock, name="stock", seed=1) as sim, pytest.raises(palm.HandlerFailed):
+        sim.client().call("stock.fail", "x" * 1_000_000)
+    [span] = [span for span in traces.exporter.get_finished_spans() if span.kind is trace.SpanKind.SERVER]
+    [event] = span.events
+    assert (event.name, event.attributes["exception.type"]) == ("exception", "KeyError")
+    assert "in fail" in event.attributes["exception.stacktrace"]
+    assert len(span.to_json()) < 100_000

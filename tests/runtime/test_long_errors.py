@@ -59,6 +59,14 @@ def test_message_is_not_split_into_its_lines() -> None:
     assert peak_bytes < 3 * len(str(error))
 
 
+def test_long_note_is_shortened() -> None:
+    error = ValueError("no such article")
+    error.add_note("start\n" + "a\n" * 100_000 + "end")
+    text = format_own_traceback(error, None)
+    assert text.startswith("ValueError: no such article\nstart\n") and text.endswith("a\nend\n")
+    assert len(text) < 2 * TRACEBACK_BYTES
+
+
 @given(st.text(min_size=65, max_size=400))
 def test_shortened_text_keeps_as_much_of_both_ends_as_fits(text: str) -> None:
     raw = text.encode()

@@ -18,7 +18,7 @@ from palm.wire.failure import TRACEBACK_BYTES, shorten_if_long
 def format_own_traceback(error: BaseException, frames: TracebackType | None) -> str:
     """Format an exception as Python would if no `HandlerFailed` in its chain had a server's frames as its cause.
 
-    A very long message is shortened before Python indents it line by line, which could take seconds.
+    A very long message or note is shortened before Python indents it line by line, which could take seconds.
     """
     root = TracebackException(type(error), error, frames, compact=True)
     pending, seen = [(root, error)], set()
@@ -26,6 +26,8 @@ def format_own_traceback(error: BaseException, frames: TracebackType | None) -> 
         summary, link = pending.pop()
         seen.add(id(link))
         summary.format_exception_only = partial(_shortened, summary.format_exception_only)  # type: ignore[method-assign, assignment]  # `format` has no hook
+        if isinstance(summary.__notes__, list):
+            summary.__notes__ = [_shortened_note(note) for note in summary.__notes__]
         if has_remote_frames(link):
             summary.__cause__, summary.__suppress_context__ = None, False
             if link.__context__ is not None and id(link.__context__) not in seen:
@@ -41,3 +43,7 @@ def format_own_traceback(error: BaseException, frames: TracebackType | None) -> 
 
 def _shortened(format_message: Callable[..., Iterator[str]], **options: Any) -> Iterator[str]:
     return (shorten_if_long(part, TRACEBACK_BYTES) for part in format_message(**options))
+
+
+def _shortened_note(note: object) -> Any:
+    return shorten_if_long(note, TRACEBACK_BYTES) if isinstance(note, str) else note
