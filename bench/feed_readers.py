@@ -14,9 +14,10 @@ from statistics import median
 from typing import Any
 
 import grpc
+from google.protobuf.type_pb2 import Field as Row
 
 import palm
-from bench.feeds import Row, request_for
+from bench.feeds import request_for
 from bench.processes import peak_rss_kib
 
 SIDES = ("PALM", "PALM async", "grpcio", "grpc.aio")

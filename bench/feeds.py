@@ -91,7 +91,7 @@ def serve_grpc_async(port: int) -> None:
     asyncio.run(serve())
 
 
-def _handlers(send_rows: Callable[..., Any], send_blocks: Callable[..., Any]) -> list[grpc.GenericRpcHandler]:
+def _handlers(send_rows: Callable[..., Any], send_blocks: Callable[..., Any]) -> list[Any]:
     methods: dict[str, Any] = {
         "rows": grpc.unary_stream_rpc_method_handler(send_rows, None, Row.SerializeToString),
         "blocks": grpc.unary_stream_rpc_method_handler(send_blocks),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 
+from google.protobuf.type_pb2 import Field as Row
+
 import palm
-from bench.feeds import THREADS, Row, blocks, rows, rows_async
+from bench.feeds import THREADS, blocks, rows, rows_async
 
 
 class LiveFeed(palm.RegisteredServer):

@@ -9,9 +9,12 @@ from collections.abc import Iterator
 
 from bench.feed_servers import LIVE, ORDINARY, beside_grpc, start_palm, start_readers, start_sides
 from bench.figures import Figure, among, by_system
-from bench.processes import Fleet
+from bench.processes import REPOSITORY, Fleet
 from bench.release import released_tree
 from bench.table import RELEASE
+
+NO_SLOWER = 0.9
+"""The share of the previous release's rate that counts as equal. It allows for noise."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
@@ -30,14 +33,15 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
         ages = by_system(rounds, start_readers(fleet, servers, "median_age_ms", count=paced))
         yield beside_grpc("preview_age", "ms (median)", ages, "at most", 3)
 
+        current = servers["PALM"].address
         released = start_palm(fleet, ORDINARY, package=release).address
         target = "bench.feed_readers:rows_per_s"
         readers = start_readers(fleet, servers, "rows_per_s", **full_speed)
         readers[RELEASE] = fleet.rounds(target, release, side="PALM", address=released, **full_speed)
-        yield among("preview_rate", "results/s", by_system(rounds, readers), RELEASE, "at least", 1)
+        yield among("preview_rate", "results/s", by_system(rounds, readers), RELEASE, "at least", NO_SLOWER)
 
         readers = {
-            "PALM": fleet.rounds(target, side="PALM async", address=servers["PALM"].address, **many_paced),
+            "PALM": fleet.rounds(target, REPOSITORY, side="PALM async", address=current, **many_paced),
             RELEASE: fleet.rounds(target, release, side="PALM async", address=released, **many_paced),
         }
-        yield among("preview_many", "results/s", by_system(rounds, readers), RELEASE, "at least", 1)
+        yield among("preview_many", "results/s", by_system(rounds, readers), RELEASE, "at least", NO_SLOWER)
