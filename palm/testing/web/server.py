@@ -19,7 +19,7 @@ from palm.sim.user_code.processes.web_applications import ApplicationState
 from palm.testing.idle_time import IdleTime
 from palm.testing.web.libraries import Libraries
 from palm.testing.web.process import WebProcess
-from palm.testing.web.separation import separate
+from palm.testing.web.separation import held_by_test
 
 if TYPE_CHECKING:
     import httpx
@@ -36,6 +36,9 @@ class WebSimulation(Protocol):
 
     @property
     def web_libraries(self) -> Libraries: ...
+
+    @property
+    def web_state(self) -> ApplicationState: ...
 
 
 class WebServer:
@@ -99,7 +102,6 @@ class ProcessPool:
         self.waiting: list[Callable[[], None]] = []
         self.requests = 0
         self.thread = threading.get_ident()
-        self._states: dict[int, ApplicationState] = {}
         self._processes: dict[int, WebProcess] = {}
         """The latest process of each instance, by its index."""
         self._next_index = 0
@@ -131,8 +133,7 @@ class ProcessPool:
 
     def take_turn(self) -> WebProcess:
         """Return the process for the next request. One must be live."""
-        for state in self._states.values():
-            state.pass_on_changes()
+        self.sim.web_state.pass_on_changes()
         process = self.live_processes()[0]
         self._next_index = process.index + 1
         return process
@@ -144,8 +145,7 @@ class ProcessPool:
     def _start_process(self, instance: SimInstance, host: Host) -> WebProcess:
         sim = self.sim
         app: Application = instance.make or self.spec.make
-        if id(app) not in self._states:
-            self._states[id(app)] = separate(app, sim.cluster.world)
+        sim.web_state.add(app, held_by_test())
         process = WebProcess(instance, host, app, sim.timeline, sim.cluster.recorder, self._on_process_change)
         sim.web_libraries.trace_tasks(host.loop())
         self._processes[instance.index] = process

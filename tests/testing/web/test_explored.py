@@ -78,6 +78,14 @@ def test_a_change_of_configuration_leaves_the_rest_of_a_process_alone(sim, monke
     assert client.post("/visits").json() == [2] * 4
 
 
+@explore(budget_s=0.01, faults=["delay"])
+def test_one_application_can_be_served_under_two_names(sim):
+    first = sim.serve_web(flask_app, name="first").client()
+    first.post("/visits")
+    second = sim.serve_web(flask_app, name="second").client()
+    assert [client.post("/visits").json() for client in (second, first, second)] == [[1] * 4, [2] * 4, [2] * 4]
+
+
 @pytest.fixture
 def events():
     return []

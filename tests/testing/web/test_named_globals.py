@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from palm.testing import explore
@@ -16,3 +18,12 @@ def test_a_cached_dependency_that_the_test_names_is_shared(sim):
     client = sim.serve_web(fastapi_app, instances=2).client()
     assert [client.post("/visits").json() for _ in range(2)] == [[1, 1, 1, 1], [1, 1, 2, 1]]
     assert visitors() == [1, 1]
+
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_a_patch_reaches_running_processes_and_leaves_their_other_globals_alone(sim):
+    client = sim.serve_web(fastapi_app).client()
+    client.post("/visits")
+    with mock.patch(f"{visitors.__module__}.charge", return_value=402):
+        assert client.post("/charge").json() == [402]
+    assert client.post("/visits").json()[1] == 2

@@ -107,17 +107,6 @@ def is_same(contents: Contents, other: Contents) -> bool:
     return contents is other or (len(contents) == len(other) and all(map(is_, contents, other)))
 
 
-def merged(part: Part, own: Contents, before: Contents, after: Contents) -> Contents:
-    """Return `own` with the change from `before` to `after`. A dict changes key by key, and anything else whole."""
-    if not isinstance(part.owner, dict):
-        return after
-    result, old, new = dict(_pairs(own)), dict(_pairs(before)), dict(_pairs(after))
-    for key in old.keys() - new.keys():
-        result.pop(key, None)
-    result.update({key: value for key, value in new.items() if key not in old or old[key] is not value})
-    return _read_dict(dict, result)
-
-
 def is_opaque(value: object) -> bool:
     """Return whether a search must not look inside a value."""
     kind: type = type(value)

@@ -17,15 +17,9 @@ from types import FunctionType
 from typing import Any
 
 from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.patching.references import related_modules
 from palm.sim.user_code.processes.forking import ProcessCache, is_application, is_application_class, is_cache
-from palm.sim.user_code.processes.mutable_parts import (
-    Contents,
-    Part,
-    is_opaque,
-    library_globals,
-    merged,
-    parts_of,
-)
+from palm.sim.user_code.processes.mutable_parts import Contents, Part, is_opaque, library_globals, parts_of
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class, package_of
 
@@ -35,82 +29,106 @@ _SCHEMA_PACKAGES = frozenset({"pydantic", "pydantic_core", "sqlalchemy"})
 
 
 class ApplicationState(ProcessGlobals):
-    """The state of one application in each web process, for one simulation.
+    """The state of one simulation's applications in each web process. `modules` has that of the user's modules."""
 
-    `modules` holds the state of the user's modules, and `shared` has the objects that stay shared with the test.
-    """
-
-    def __init__(self, modules: ProcessGlobals, app: object, shared: Iterable[Any]) -> None:
+    def __init__(self, modules: ProcessGlobals) -> None:
         super().__init__(serves_web=modules.serves_web)
-        self._app = app
-        self._frameworks = _FRAMEWORKS | _packages_of(app)
-        self._seen, self._shared = dict(modules._seen), set(modules._shared)
+        self._modules = modules
+        self._apps: dict[int, object] = {}
+        self._frameworks = set(_FRAMEWORKS)
         self._passed: dict[int, object] = {}
         self._unsearched: list[object] = []
         """The framework's objects that a search has met."""
-        self._inherited: dict[object, list[Contents]] = {}
-        """The test's contents that each process has last received."""
-        self._share(list(shared))
-        self._unsearched.clear()
+        self._shared_caches: list[Any] = []
+        self._inherited: dict[tuple[ProcessGlobals, object], list[Contents]] = {}
+        """The test's contents of the modules and of the applications that each web process has last received."""
+
+    def add(self, app: object, shared: Iterable[Any]) -> None:
+        """Separate an application, except for the objects in `shared`, unless that has been done.
+
+        Without `explore`, processes share the user's modules, so only `app.state` is separated.
+        """
+        if id(app) in self._apps:
+            return
+        self._apps[id(app)] = app
+        self._frameworks |= _packages_of(app)
+        with self._modules.outside_processes(), self.outside_processes():
+            self._seen |= self._modules._seen
+            self._shared |= self._modules._shared
+            self._share(list(shared))
+            if self.serves_web:
+                self._separate_everything(app)
+            else:
+                self._separate_state_attribute(app)
         self._shared_caches = list(filter(is_cache, map(self._seen.get, self._shared)))
-
-    def separate_everything(self) -> None:
-        self._unsearched.append(self._app)
-        while self._unsearched:
-            level, self._unsearched = self._unsearched, []
-            for value in self._pass_through(level):
-                if is_application(value) or value is self._app:
-                    self._separate_application(value)
-                else:
-                    self._add(self._search([value]))
-
-    def separate_state_attribute(self, module_values: Iterable[Any]) -> None:
-        """Separate only `app.state`, but not the values of global variables that it refers to."""
-        self._seen.update((id(value), value) for value in module_values)
-        for value in self._pass_through([self._app]):
-            if is_application(value) and "state" in _attributes(value):
-                self._add(self._search([_attributes(_attributes(value)["state"])]))
+        self._idle = None
 
     def fork(self, process: object) -> None:
         super().fork(process)
-        self._inherited[process] = list(self._saved[None])
-        if (running := current_process()) is not None and running.state.caches is not None:
+        running = current_process()
+        if running is None or not running.state.is_web:
+            return
+        for state in (self._modules, self):
+            if process in state._saved:
+                self._inherited[state, process] = list(state._saved[None])
+        if running.state.caches is not None:
             running.state.caches.update({cache: cache for cache in self._shared_caches})
 
     def pass_on_changes(self) -> None:
-        """Apply the test's changes to all processes, such as a dependency override set since their start."""
-        with self.outside_processes():
-            current = self._save()
-            for process, inherited in self._inherited.items():
-                own = self._saved[process]
+        """Apply the test's changes to the web processes, such as an override or a patch made since their start."""
+        with self._modules.outside_processes(), self.outside_processes():
+            latest = {state: state._save() for state in (self._modules, self)}
+            for (state, process), inherited in self._inherited.items():
+                own, current = state._saved[process], latest[state]
                 for index in compress(count(), map(is_not, inherited, current)):
-                    own[index] = merged(self.parts[index], own[index], inherited[index], current[index])
-                inherited[:] = current
+                    own[index] = _merged(state.parts[index], own[index], inherited[index], current[index])
+                inherited[:] = current[: len(own)]
 
-    def _add(self, parts: list[Part]) -> None:
-        self.parts += parts
-        self._saved[None] += [part.read() for part in parts]
+    def _separate_everything(self, app: object) -> None:
+        self._unsearched = [app]
+        while self._unsearched:
+            level, self._unsearched = self._unsearched, []
+            for value in self._pass_through(level):
+                if self._is_application(value):
+                    self._separate_application(value)
+                else:
+                    self._add_parts(self._search([value]))
+
+    def _separate_state_attribute(self, app: object) -> None:
+        # The value of a global variable stays shared, even if the state refers to it.
+        self._seen.update((id(value), value) for module in related_modules(()) for value in vars(module).values())
+        for value in self._pass_through([app]):
+            if is_application(value) and "state" in _attributes(value):
+                self._add_parts(self._search([_attributes(_attributes(value)["state"])]))
 
     def _separate_application(self, app: object) -> None:
         """Separate an application's attributes. Routers and routes are applications too, but have no state."""
         attributes = _attributes(app)
         if type(app) is FunctionType:
-            self._add(self._search(parts_of(app)[1] if _is_users_function(app) else []))
-        elif app is self._app or has_users_class(app) or "state" in attributes or "config" in attributes:
+            self._add_parts(self._search(parts_of(app)[1] if _is_users_function(app) else []))
+        elif id(app) in self._apps or has_users_class(app) or "state" in attributes or "config" in attributes:
             if isinstance(overrides := attributes.get("dependency_overrides"), dict):
                 # The overrides are the test's code, so the fakes that they refer to stay shared.
                 self._share(list(overrides.values()))
-            self._add(self._search([attributes]))
-            for name in ("state", "config"):
-                if self._is_frameworks(value := attributes.get(name)):
+            self._add_parts(self._search([attributes]))
+            for value in (attributes.get("state"), attributes.get("config")):
+                if self._is_frameworks(value) and id(value) not in self._seen:
+                    self._seen[id(value)] = value
                     own_parts, referents = parts_of(value)
-                    self._add(own_parts + self._search(referents))
+                    self._add_parts(own_parts + self._search(referents))
+
+    def _add_parts(self, parts: list[Part]) -> None:
+        self.parts += parts
+        self._saved[None] += [part.read() for part in parts]
 
     def _is_skipped(self, value: object) -> bool:
-        if value is self._app or is_application(value) or self._is_frameworks(value):
+        if self._is_application(value) or self._is_frameworks(value):
             self._unsearched.append(value)
             return True
         return False
+
+    def _is_application(self, value: object) -> bool:
+        return id(value) in self._apps or is_application(value)
 
     def _is_frameworks(self, value: object) -> bool:
         return package_of(type(value)) in self._frameworks
@@ -122,16 +140,17 @@ class ApplicationState(ProcessGlobals):
         """
         in_libraries = library_globals()
         while level:
-            holders = []
+            holders: list[Any] = []
             for value in level:
-                role = _Role.IRRELEVANT if is_opaque(value) else _role_of(type(value))
-                if role is _Role.IRRELEVANT or (type(value) in (list, dict, set) and not value):
+                kind: type = type(value)
+                role = _Role.IRRELEVANT if is_opaque(value) else _role_of(kind)
+                if role is _Role.IRRELEVANT or (kind in (list, dict, set) and not value):
                     continue
                 key = id(value)  # each call runs the audit hooks
                 if key in self._passed:
                     continue
                 self._passed[key] = value
-                if value is self._app or (role is not _Role.HOLDER and is_application(value)):
+                if key in self._apps or (role is not _Role.HOLDER and is_application(value)):
                     yield value
                     holders += (value.__closure__ or ()) if role is _Role.FUNCTION else [value]
                 elif key in in_libraries or key in self._shared:
@@ -177,6 +196,24 @@ def _proxy_caches(holders: list[Any]) -> None:
             for part in parts_of(holder)[0] + parts_of(_attributes(holder))[0]:
                 if any(map(is_cache, contents := part.read())):
                     part.write(tuple(ProcessCache(value) if is_cache(value) else value for value in contents))
+
+
+def _merged(part: Part, own: Contents, before: Contents, after: Contents) -> Contents:
+    """Return `own` with the change from `before` to `after`. Mappings change key by key, and other parts whole."""
+    is_mapping = len(part.views) == 2  # its keys and its values
+    if not is_mapping:
+        return after
+    result, old, new = map(_as_dict, (own, before, after))
+    for key in old.keys() - new.keys():
+        result.pop(key, None)
+    result.update({key: value for key, value in new.items() if key not in old or old[key] is not value})
+    return (*result.keys(), *result.values())
+
+
+def _as_dict(contents: Contents) -> dict[Any, Any]:
+    """Convert the contents of a mapping, which are its keys followed by its values."""
+    size = len(contents) // 2
+    return dict(zip(contents[:size], contents[size:], strict=True))
 
 
 def _packages_of(app: object) -> set[str]:
