@@ -14,7 +14,7 @@ import pytest
 
 from palm import Client
 from tests.support import ordinary
-from tests.support.cluster import Cluster, Running, is_alive, wait_until
+from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until
 from tests.support.forking_cluster import forking_cluster
 
 ENDS = b"[0, 3, -15, -15, -15, -15]"
@@ -163,3 +163,23 @@ def test_fork_under_uvloop_logs_no_error() -> None:
     program = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", UNDER_UVLOOP]
     done = subprocess.run(program, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == ("uvloop\n", "")
+
+
+CHILD_UNDER_UVLOOP = """
+import asyncio, os, palm, uvloop
+
+asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+
+class Uvloop(palm.RegisteredServer):
+    @palm.function(process=True)
+    def parent(self, _: bytes) -> int:
+        return os.getppid()
+"""
+
+
+def test_child_process_starts_under_uvloop(tmp_path: Path) -> None:
+    script = tmp_path / "fast.py"
+    script.write_text(CHILD_UNDER_UVLOOP)
+    with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
+        server = deployment.serve(script=str(script))
+        assert client.call("uvloop.parent", b"", returns=int) == server.pid

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -83,16 +84,7 @@ class ChildProcess:
             self._process = _AdoptedProcess(connection.process)
         else:
             try:
-                # Start the child in its own session, so that Ctrl-C reaches only the parent, which then shuts down its
-                # children cleanly.
-                self._process = await asyncio.create_subprocess_exec(
-                    *command,
-                    *connection.arguments,
-                    pass_fds=connection.pass_fds,
-                    env={**environment, **connection.environment},
-                    stdin=asyncio.subprocess.DEVNULL,
-                    start_new_session=True,
-                )
+                self._process = await _start_process(command, environment, connection)
             except OSError as error:
                 return f"cannot be started: {error}"
         self.name = f"process {self._process.pid}"
@@ -124,6 +116,22 @@ class ChildProcess:
     def on_violation(self, violation: str) -> None:
         self._exit_reason = self._exit_reason or f"was killed because {violation}"
         self.kill()
+
+
+async def _start_process(
+    command: Sequence[str], environment: Mapping[str, str], connection: ChildConnection
+) -> asyncio.subprocess.Process | _AdoptedProcess:
+    arguments = [*command, *connection.arguments]
+    options: dict[str, Any] = {
+        "pass_fds": connection.pass_fds,
+        "env": {**environment, **connection.environment},
+        "stdin": subprocess.DEVNULL,
+        "start_new_session": True,  # Ctrl-C reaches only the parent, which then shuts down its children cleanly
+    }
+    try:
+        return await asyncio.create_subprocess_exec(*arguments, **options)
+    except NotImplementedError:  # user code has installed uvloop, whose policy has no child watcher for asyncio's loops
+        return _AdoptedProcess(subprocess.Popen(arguments, **options))
 
 
 class _AdoptedProcess:
