@@ -1,44 +1,19 @@
-"""Defines `WebServer`, which `Simulation.serve_web` returns, and the pool of processes behind it."""
+"""Defines `WebServer`, which `Simulation.serve_web` returns."""
 
 from __future__ import annotations
 
 import inspect
-import threading
-from collections.abc import Callable
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
-from palm.sim.cluster import Cluster, ServerSpec, SimInstance
-from palm.sim.host import Host
+from palm.sim.cluster import Cluster
 from palm.sim.services.applications import Application, is_asgi
-from palm.sim.timeline.model import Execution, Timeline
-from palm.sim.timing import default_service_time
-from palm.sim.user_code.processes.web_applications import ApplicationState
-from palm.testing.idle_time import IdleTime
-from palm.testing.web.libraries import Libraries
-from palm.testing.web.process import WebProcess
-from palm.testing.web.separation import held_by_test
+from palm.testing.web.pool import ProcessPool
 
 if TYPE_CHECKING:
     import httpx
-
-
-class WebSimulation(Protocol):
-    """The parts of a `Simulation` that its web servers use."""
-
-    cluster: Cluster
-    timeline: Timeline
-    idle_time: IdleTime
-    is_settled: Callable[[], bool]
-    excuses_request: Callable[[Execution], bool]
-
-    @property
-    def web_libraries(self) -> Libraries: ...
-
-    @property
-    def web_state(self) -> ApplicationState: ...
 
 
 class WebServer:
@@ -84,80 +59,6 @@ class WebServer:
         from palm.testing.web.transport import async_client
 
         return async_client(self._pool, raise_server_exceptions, options)
-
-
-class ProcessPool:
-    """Starts the processes of one application, and gives them requests in turn.
-
-    Attributes:
-        waiting: The callbacks that wake the clients which wait for a process or a response.
-        requests: The number of requests so far.
-        thread: The id of the test's thread.
-    """
-
-    def __init__(self, sim: WebSimulation, app: Application, name: str, count: int, client_machine: str) -> None:
-        self.sim = sim
-        self.name = name
-        self.client_machine = client_machine
-        self.waiting: list[Callable[[], None]] = []
-        self.requests = 0
-        self.thread = threading.get_ident()
-        self._processes: dict[int, WebProcess] = {}
-        """The latest process of each instance, by its index."""
-        self._next_index = 0
-        self.spec = ServerSpec(
-            name=name,
-            make=app,
-            machines=[f"{name}[{index}]" for index in range(count)],
-            service=default_service_time(sim.cluster.world.kernel.seed, name),
-            start_program=self._start_process,
-        )
-        sim.cluster.add_server(self.spec)
-
-    @property
-    def is_starting(self) -> bool:
-        return any(process.is_starting and not process.host.suspended for process in self._processes.values())
-
-    def start_failure(self) -> Exception | None:
-        """Return the reason why the application did not start, if no process has."""
-        instances = self.sim.cluster.instances[self.name]
-        if any(instance.is_up for instance in instances):
-            return None
-        return next((instance.refused for instance in instances if instance.refused), None)
-
-    def live_processes(self) -> list[WebProcess]:
-        """Return the processes that accept requests, beginning with the one whose turn it is."""
-        in_turn = sorted(self._processes, key=lambda index: (index < self._next_index, index))
-        processes = [self._processes[index] for index in in_turn]
-        return [process for process in processes if process.is_serving and not process.host.suspended]
-
-    def take_turn(self) -> WebProcess:
-        """Return the process for the next request. One must be live."""
-        self.sim.web_state.pass_on_changes()
-        process = self.live_processes()[0]
-        self._next_index = process.index + 1
-        return process
-
-    def notify(self) -> None:
-        while self.waiting:
-            self.waiting.pop(0)()
-
-    def _start_process(self, instance: SimInstance, host: Host) -> WebProcess:
-        sim = self.sim
-        app: Application = instance.make or self.spec.make
-        sim.web_state.add(app, held_by_test())
-        process = WebProcess(instance, host, app, sim.timeline, sim.cluster.recorder, self._on_process_change)
-        sim.web_libraries.trace_tasks(host.loop())
-        self._processes[instance.index] = process
-        self._on_process_change()
-        return process
-
-    def _on_process_change(self) -> None:
-        # One process starts at a time, because many a lifespan creates tables, which only one may do.
-        starting = [process for process in self._processes.values() if process.is_starting]
-        if starting and not any(process.has_begun for process in starting):
-            starting[0].begin()
-        self.notify()
 
 
 def check_arguments(cluster: Cluster, app: object, name: str, instances: int) -> None:

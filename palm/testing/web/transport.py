@@ -22,7 +22,7 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.web.connection import Connection, Exchange
 from palm.testing.web.errors import ExplainedByFault, mark_escaped
-from palm.testing.web.server import ProcessPool
+from palm.testing.web.pool import ProcessPool
 
 __tracebackhide__ = True  # pytest then shows the application's frames right after those of httpx
 
