@@ -92,6 +92,16 @@ def test_logged_traceback_of_an_awaited_call_shows_the_exception_that_was_being_
     assert "OSError: cache is unreadable" in printed and SOURCE_LINE in printed
 
 
+def test_cause_can_be_printed_if_it_was_unpickled_without_its_constructor():
+    """tblib restores exceptions in this way for Dask, and for Django's parallel tests."""
+    original = palm.HandlerFailed(kind="KeyError", text="", remote_traceback="the server's frames").__cause__
+    cause = type(original).__new__(type(original))
+    vars(cause).update(vars(original))
+    cause.__context__ = OSError("cache is unreadable")
+    printed = "".join(traceback.format_exception(cause))
+    assert "OSError: cache is unreadable" in printed and "the server's frames" in printed
+
+
 def test_error_is_freed_without_the_garbage_collector():
     gc.disable()
     try:
