@@ -71,6 +71,10 @@ def is_collectable(hint: Any, outer_classes: tuple[type, ...] = ()) -> bool:
     field_hints = _field_hints(hint)
     if any(name.startswith("_") for name in field_hints):
         return False
+    for field in fields(hint):
+        # JSON rounds a UTC offset with seconds, and comparing the copy would not show that.
+        if not field.compare and any(map(time_class, nested_hints(field_hints[field.name]))):
+            return False
     return all(is_collectable(member, (*outer_classes, hint)) for member in field_hints.values())
 
 

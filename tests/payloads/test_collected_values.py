@@ -118,6 +118,17 @@ def test_record_from_a_worker_without_a_new_field_gets_its_default():
     assert vars(order) == {"id": 1, "price": 2, "at": None, "weight": None}
 
 
+def test_old_time_keeps_its_instant_in_a_field_that_is_not_compared():
+    @dataclass
+    class Ranked:
+        score: int
+        at: datetime | None = field(default=None, compare=False)
+
+    at = datetime(1900, 1, 1, tzinfo=ZoneInfo("Europe/Madrid"))
+    [copy] = PairField("value", list[Ranked], is_pickled=False).copy([Ranked(1, at)])
+    assert copy.at == at
+
+
 @pytest.mark.parametrize("hint", [Tree, list[bytes], list, list[Order | int], set[int]])
 def test_other_hints_keep_the_general_codec(hint):
     assert not is_collectable(hint)
