@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from math import inf
 from typing import Any
 
@@ -45,7 +45,7 @@ class Finisher:
         It stops after the key whose results bring their total to `full_bytes`.
         """
         has_outcome: list[bool] = []
-        later_rows: list[list[bytes]] = []
+        later_rows: list[Sequence[bytes]] = []
         size_bytes = 0
         for index in range(len(table.keys)):
             outcomes = self._outcomes_of(table, index, failed)
@@ -53,8 +53,12 @@ class Finisher:
             if not outcomes:
                 continue
             table.values[index] = outcomes[0]
-            later_rows.append(outcomes[1:])
-            size_bytes += sum(map(len, outcomes)) + _ROW_OVERHEAD_BYTES * len(outcomes)
+            if len(outcomes) == 1:  # usual, and a list for each key would keep the garbage collector busy
+                later_rows.append(())
+                size_bytes += len(outcomes[0]) + _ROW_OVERHEAD_BYTES
+            else:
+                later_rows.append(outcomes[1:])
+                size_bytes += sum(map(len, outcomes)) + _ROW_OVERHEAD_BYTES * len(outcomes)
             if size_bytes >= full_bytes:
                 break
         return FinishedKeys(table.compress(has_outcome), later_rows, unfinished=len(table.keys) - len(has_outcome))
