@@ -1,4 +1,4 @@
-"""`Files` as a source: formats, files as people save them, and positions. These tests need no cluster."""
+"""`Files` as a source: formats, files as people save them, and positions. These tests need no real cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm import Files
+from palm import Files, RegisteredServer
 from palm.connectors.files.formats import csv_format, line_formats, readers, text
 from palm.connectors.files.source import file_source
 from palm.connectors.files.storage.locations import Location
@@ -315,6 +315,19 @@ def test_a_file_with_an_unknown_suffix_is_chunked_by_lines(tmp_path: Path) -> No
 def test_a_glob_without_matches_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConnectorError, match=r"no file matches .*/\*\.csv"):
         read(Files(tmp_path / "*.csv"))
+
+
+@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize("pattern", ["*.csv", "missing/*.csv"])
+def test_error_for_an_empty_source_mentions_an_earlier_job_without_results(sim, direct, pattern) -> None:
+    class Second(RegisteredServer):
+        def echo(self, row: dict) -> dict:
+            return row
+
+    sim.serve(Second, name="second", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / pattern), Files(sim.folder / "out/{id}.jsonl")
+    with pytest.raises(ConnectorError, match="no file matches .* an earlier job, that job may have had no results"):
+        sim.client().run("second", source, "second.echo", into=sink, direct=direct)
 
 
 def test_a_description_has_no_secrets() -> None:

@@ -140,6 +140,24 @@ def test_json_in_files_with_a_binary_suffix_gives_one_warning(sim, caplog, direc
     assert sum("gets a file of JSON" in message for message in caplog.messages) == warnings
 
 
+def test_direct_job_succeeds_if_its_output_cannot_be_read_for_that_warning(sim, monkeypatch) -> None:
+    open_for_reading = Location.open_for_reading
+
+    def open_unless_output(location, name, **options):
+        if name.endswith(".png"):
+            raise RuntimeError("a client library's timeout, which is not an OSError")
+        return open_for_reading(location, name, **options)
+
+    monkeypatch.setattr(Location, "open_for_reading", open_unless_output)
+    sim.serve(Letters, name="letters", allow_files=[sim.folder])
+    (sim.folder / "a.in").write_bytes(b"picture")
+    source, sink = Files(sim.folder / "*.in"), Files(sim.folder / "out/{id}.png")
+
+    sim.client().run("job", source, "letters.echo", into=sink, direct=True)
+
+    assert [file.read_bytes() for file in (sim.folder / "out").iterdir()] == [b"picture"]
+
+
 def test_refusal_of_a_binary_suffix_says_when_a_file_for_each_result_helps(simulated: Client, tmp_path: Path) -> None:
     with pytest.raises(BadRequest, match=r"only if the function returns the bytes of a whole \.avro file"):
         simulated.run("job", ROWS, "letters.echo", into=Files(tmp_path / "out.avro"))

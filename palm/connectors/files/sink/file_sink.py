@@ -272,8 +272,12 @@ class FileSink:
                 self._check_published_file(self._place_of(first_id))
 
     def _check_published_file(self, name: str) -> None:
-        with suppress(OSError), self._location.open_for_reading(name) as file:  # a consumer may have taken it already
-            self._warn_if_json(file.read(_SAMPLE_BYTES))
+        """Check for JSON, once. A failed read must not stop the job, because it serves only a warning."""
+        sample = b""
+        # A consumer may have taken the file already, and every filesystem has its own exceptions.
+        with suppress(Exception), self._location.open_for_reading(name) as file:
+            sample = file.read(_SAMPLE_BYTES)
+        self._warn_if_json(sample)
 
     def _place_of(self, id: str) -> str:
         if self._is_single_file:
