@@ -18,7 +18,10 @@ import pytest
 
 import palm
 from palm import Files
+from palm.connectors.files.formats import unstorable
+from palm.connectors.files.formats.parquet_cells import has_inexact_times
 from palm.connectors.files.formats.result_tables import lines_of
+from palm.errors import ResultRejected
 from palm.named_jobs.row_values import typed_value
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
@@ -272,8 +275,47 @@ def test_rejected_decimals_name_their_cause_and_remedy(sim, monkeypatch, is_dire
     assert "more than 18 decimal places" in too_long and "quantize" in too_long and "return hint" not in too_long
 
 
+@pytest.mark.parametrize("path", ["all.parquet", "{id}.parquet"])
+def test_zero_with_an_exponent_is_stored(sim, path):
+    sim.serve(Shop, name="shop")
+    (sim.folder / "in.csv").write_text(f"id,price\n1,{0 / Decimal('0.01')}\n2,9.50\n3,0E+90\n")
+    (sim.folder / "out").mkdir()
+
+    sim.client().run("load", Files(sim.folder / "in.csv"), "shop.load", into=Files(sim.folder / "out" / path))
+
+    assert sorted(pyarrow.parquet.read_table(sim.folder / "out")["price"].to_pylist()) == [0, 0, Decimal("9.50")]
+
+
+def test_values_are_not_checked_one_by_one_for_a_match_in_another_column(monkeypatch):
+    monkeypatch.setattr(unstorable, "_check_value", lambda *arguments: pytest.fail(f"checked {arguments}"))
+    row = b'{"name":"Infinity Pool","price":"0.123456789","opens":"09:00:00.000000000"}\n'
+    unstorable.check_storable(row, {"name": "string", "price": "decimal", "opens": "time64"}, ())
+
+
+@pytest.mark.parametrize("name", ["price", "net price", 'the "price"', "Größe"])
+def test_column_with_any_name_is_checked(name):
+    lines = b'{"other":1}\n' + json.dumps({name: "NaN"}).encode() + b"\n"
+    with pytest.raises(ResultRejected, match="has NaN"):
+        unstorable.check_storable(lines, {name: "decimal"}, ())
+
+
 def test_negative_duration_in_pandas_notation_is_a_duration():
     assert typed_value("P-1DT23H59M58.5S", "duration") == timedelta(seconds=-1.5)
+
+
+@pytest.mark.parametrize(
+    ("zone", "last_inexact", "exact"),
+    [
+        ("Africa/Monrovia", "1972-01-07T00:44:29Z", "1972-03-01T00:00Z"),
+        ("America/New_York", "1883-11-18T16:59:59Z", "1884-01-01T00:00Z"),
+    ],
+)
+def test_only_times_from_before_a_zone_had_round_offsets_take_the_slow_path(zone, last_inexact, exact):
+    def column_of(text):
+        return pyarrow.array([datetime.fromisoformat(text)], pyarrow.timestamp("us", zone))
+
+    assert has_inexact_times(column_of(last_inexact))
+    assert not has_inexact_times(column_of(exact))
 
 
 def test_old_time_in_a_returned_table_keeps_its_instant_in_a_text_file():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from binascii import unhexlify
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation, Rounded, localcontext
 from functools import partial
@@ -53,10 +54,11 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField, *, i
         return pyarrow.array(list(map(as_text, values)), pyarrow.string())
     values = typed_column(values, column_type)
     try:
-        if not _needs_no_check(values, field.type):
-            as_float = _as_widened_float if is_widened else _as_float
-            values = list(map(_converter(field.type, as_float), values))
-        return pyarrow.array(values, field.type)
+        if _needs_no_check(values, field.type):
+            with suppress(pyarrow.ArrowInvalid):  # the converter may still find a form that fits, as for 0E+2
+                return pyarrow.array(values, field.type)
+        as_float = _as_widened_float if is_widened else _as_float
+        return pyarrow.array(list(map(_converter(field.type, as_float), values)), field.type)
     except KeyError as error:
         raise ValueError(f"the key {error} is new") from error
     except (TypeError, ArithmeticError) as error:
@@ -197,6 +199,8 @@ def _as_widened_float(value: Any) -> float:
 
 def _as_decimal(arrow_type: ArrowType, value: Any) -> Decimal:
     number = Decimal(str(_checked(value, int, float, Decimal)))
+    if number.is_zero():
+        return Decimal()  # pyarrow counts three digits in 0E+2, which is 0 / Decimal("0.01")
     if not number.is_finite() or _places_of(number) <= arrow_type.scale:
         return number  # pyarrow refuses it if it is too large
     exact = Context(prec=arrow_type.precision, traps=[Inexact, InvalidOperation])

@@ -7,10 +7,9 @@ Import this module only after `import_pyarrow` has succeeded.
 
 from __future__ import annotations
 
-from functools import lru_cache
 from itertools import chain
 from types import NoneType
-from typing import Any, Callable
+from typing import Any
 
 import msgspec
 import pyarrow.compute
@@ -18,6 +17,7 @@ import pyarrow.json
 
 from palm.connectors.files.formats.arrow_arrays import uuid_array
 from palm.connectors.files.formats.arrow_columns import TYPE_OF_KIND
+from palm.connectors.files.formats.line_batches import columns_decoder
 from palm.named_jobs.row_values import has_long_number
 from palm.payloads.column_types import ColumnType, kind_of
 
@@ -126,19 +126,11 @@ def _may_be_rounded(lines: bytes, schema: Any) -> bool:
         return False
     try:
         if all(map(str.isidentifier, names)):  # msgspec refuses some other names
-            lines = _encode_lines(_decoder_of(msgspec.Raw, *names)(lines))
-            return _encode_lines(_decoder_of(Any, *names)(lines)) != lines
+            lines = _encode_lines(columns_decoder(msgspec.Raw, *names)(lines))
+            return _encode_lines(columns_decoder(Any, *names)(lines)) != lines
         return _encode_lines(_decode_lines(lines)) != lines
     except (ValueError, RecursionError):
         return True
-
-
-@lru_cache(maxsize=64)
-def _decoder_of(hint: Any, *names: str) -> Callable[[bytes], list[Any]]:
-    """Return a decoder of JSON Lines that creates objects only for these columns."""
-    renamed = {f"cell_{index}": name for index, name in enumerate(names)}
-    cells = msgspec.defstruct("Cells", [(cell, hint, None) for cell in renamed], rename=renamed, gc=False)
-    return msgspec.json.Decoder(cells).decode_lines
 
 
 def _is_plain(column: Any, pattern: str | None) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, BinaryIO, Callable, ContextManager, Iterator, Sequence
 
 import msgspec
@@ -33,6 +34,14 @@ def decode_typed_rows(lines: bytes, types: ColumnType) -> Any:
             return rows
     rows = decode_result(array, StringForm.OTHER, [types])
     return rows if isinstance(rows, list) else decode_exactly(array)  # a number such as 1e400 has no float
+
+
+@lru_cache(maxsize=64)
+def columns_decoder(hint: Any, *names: str) -> Callable[[bytes], list[Any]]:
+    """Return a decoder of JSON Lines that creates objects only for these columns."""
+    renamed = {f"cell_{index}": name for index, name in enumerate(names)}
+    cells = msgspec.defstruct("Cells", [(cell, hint, None) for cell in renamed], rename=renamed, gc=False)
+    return msgspec.json.Decoder(cells).decode_lines
 
 
 def batches_of_lines(parts: Sequence[Opener], scale: int = 1) -> Iterator[bytes]:

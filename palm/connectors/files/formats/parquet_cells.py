@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import lru_cache
 from itertools import islice
 from typing import Any
 from uuid import UUID
@@ -24,8 +25,10 @@ _PYTHON_DAYS = range(-719_162, 2_932_897)
 """The years 1 to 9999, in days since 1970."""
 _PANDAS_ZONE_DAYS = range(1096, 24_472)
 """The years 1973 to 2036. For others, pandas may find or write a zone's offset differently from `datetime`."""
-_ROUND_OFFSETS_SINCE_S = 94_694_400
-"""The start of 1973. Until the year before, some zones had an offset from UTC with seconds."""
+_START_OF_1800_S = -5_364_662_400
+_START_OF_1973_S = 94_694_400
+"""Until the year before, some zones had an offset from UTC with seconds."""
+_MONTH_S = 30 * 86_400
 _TICKS_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 
 
@@ -72,7 +75,20 @@ def has_inexact_times(array: Any) -> bool:
     if not types.is_timestamp(array.type) or array.type.tz in (None, "UTC"):
         return False
     earliest = pyarrow.compute.min(array.view("int64")).as_py()
-    return bool(earliest < _ROUND_OFFSETS_SINCE_S * _TICKS_PER_SECOND[array.type.unit])
+    earliest_s = earliest // _TICKS_PER_SECOND[array.type.unit]
+    return bool(earliest_s < _START_OF_1973_S and earliest_s < _start_of_round_offsets_s(array.type.tz))
+
+
+@lru_cache(maxsize=1024)
+def _start_of_round_offsets_s(zone_name: str) -> int:
+    """Return a Unix time since which the zone's offsets have all been whole minutes."""
+    zone = pyarrow.scalar(0, pyarrow.timestamp("s", zone_name)).as_py().tzinfo
+    # In the time zone database, a zone's last offset with seconds has always lasted longer than a month.
+    for time_s in range(_START_OF_1973_S, _START_OF_1800_S, -_MONTH_S):
+        offset = datetime.fromtimestamp(time_s, zone).utcoffset()
+        if offset and offset.seconds % 60:
+            return time_s + _MONTH_S
+    return _START_OF_1800_S + _MONTH_S
 
 
 def _exact_cell(scalar: Any) -> Any:

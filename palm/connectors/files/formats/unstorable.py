@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any, Container
+from typing import Any, Callable, Container
 
-from palm.connectors.files.formats.line_batches import decode_typed_rows
+import msgspec
+
+from palm.connectors.files.formats.line_batches import columns_decoder, decode_typed_rows
 from palm.errors import ResultRejected
 from palm.named_jobs.row_values import NANOSECONDS, typed_value
 from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars_in
@@ -19,33 +21,46 @@ from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars
 _MICROSECOND_KINDS = {"time64", "duration"}
 """A timestamp is not among them, because its column gets the nanoseconds of the source's."""
 
-_LONG_FRACTION = re.compile(rb'\.\d{7,}+[S"]')
-_MANY_DAYS = re.compile(rb"P\d{9}")
+_SEARCHES: list[tuple[set[str], Callable[[bytes], object]]] = [
+    ({"decimal"}, lambda text: b"NaN" in text or b"Infinity" in text),
+    ({"duration"}, re.compile(rb"P\d{9}").search),
+    (_MICROSECOND_KINDS, re.compile(rb'\.\d{6}0*+[1-9]\d*+[S"]').search),
+]
+"""Kinds of columns, each with a search that matches in JSON with a value that they cannot hold."""
 
 _MIN_DURATION = timedelta(days=-106_751_991)
 _MAX_DURATION = timedelta(microseconds=2**63 - 1)
 """Microseconds must fit in 64 bits. pyarrow converts the whole days first, so a negative duration has less room."""
 
+_encode_lines = msgspec.json.Encoder().encode_lines
+
 
 def check_storable(lines: bytes, types: ColumnType, partition_by: Container[str]) -> None:
     """Raise ResultRejected if one of these JSON rows has such a value outside the partition columns."""
-    if not _may_have_unstorable(lines, types):
-        return
     columns = types if isinstance(types, dict) else {"value": types}
-    for row in decode_typed_rows(lines, types):
-        for name, value in row.items():
-            if name not in partition_by:
-                _check_value(name, value, columns.get(name))
+    kinds_by_name = {name: set(map(kind_of, scalars_in(columns[name]))) for name in columns if name not in partition_by}
+    # Searching the text is many times as fast as checking each value.
+    for kinds, may_have_unstorable in _SEARCHES:
+        suspects = {name: columns[name] for name, own_kinds in kinds_by_name.items() if own_kinds & kinds}
+        if not suspects or not may_have_unstorable(lines):
+            continue
+        cells = _only_columns(lines, list(suspects))  # the match may be in a text or a timestamp
+        if may_have_unstorable(cells):
+            _check_columns(cells, suspects)
 
 
-def _may_have_unstorable(lines: bytes, types: ColumnType) -> bool:
-    """Search the text, which is many times as fast as decoding it."""
-    kinds = set(map(kind_of, scalars_in(types)))
-    if "decimal" in kinds and (b"NaN" in lines or b"Infinity" in lines):
-        return True
-    if "duration" in kinds and _MANY_DAYS.search(lines):
-        return True
-    return bool(kinds & _MICROSECOND_KINDS and _LONG_FRACTION.search(lines))
+def _only_columns(lines: bytes, names: list[str]) -> bytes:
+    """Return the rows without their other columns, or unchanged if msgspec refuses one of the names."""
+    try:
+        return _encode_lines(columns_decoder(msgspec.Raw, *names)(lines))
+    except ValueError:
+        return lines
+
+
+def _check_columns(lines: bytes, columns: dict[str, ColumnType]) -> None:
+    for row in decode_typed_rows(lines, columns):
+        for name, column_type in columns.items():
+            _check_value(name, row.get(name), column_type)
 
 
 def _check_value(column: str, value: Any, column_type: ColumnType) -> None:
