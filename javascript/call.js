@@ -6,6 +6,7 @@ import { Writer } from "./wire.js";
 const DEFAULT_TIMEOUT_MS = 60_000;
 
 export class Call {
+  isLive = false;
   #gateways;
   #begin;
   #payload;
@@ -17,7 +18,6 @@ export class Call {
   /** All results of an ordinary stream. They are kept because another gateway would send them again, from the first one. */
   #results = [];
   #receivedOnConnection = 0;
-  #isLive = false;
   /** The unread results of a live stream, in the batches that the gateway sent. The gateway limits their size. */
   #liveBatches = [];
   /** The number of those batches that have been consumed since the last report to the gateway. */
@@ -57,6 +57,7 @@ export class Call {
           yield decode(this.#results[consumed++]);
         } else if (this.#liveBatches.length) {
           for (const result of this.#liveBatches.shift()) {
+            this.#options.signal?.throwIfAborted(); // a slow reader may have thousands of results left
             yield decode(result);
           }
           this.#acknowledge();
@@ -106,7 +107,7 @@ export class Call {
   }
 
   onDisconnected() {
-    if (this.#isLive) {
+    if (this.isLive) {
       this.#hasBegun = false; // no gateway needs a cancellation
       const problem = "the live stream lost its gateway, and is never repeated: start a new one";
       this.cancel(new PalmError("FateUnknown", `${problem} (${this.#gateways.lastError})`, false));
@@ -135,8 +136,8 @@ export class Call {
 
   onMessage(down) {
     this.#hasBegun &&= !down.isFinished; // a call that the gateway has finished needs no cancellation
-    this.#isLive ||= down.isLive;
-    if (this.#isLive) {
+    this.isLive ||= down.isLive;
+    if (this.isLive) {
       this.#onLiveMessage(down);
     } else {
       this.#onRepeatableMessage(down);

@@ -141,13 +141,17 @@ export class Gateways {
       else if (field === 11) down.isLive = value !== 0;
     }
     if (down.isLive && !this.#isClosed) {
-      this.#keepaliveTimer ??= abortWhenSilent(this.#connection);
+      this.#keepaliveTimer ??= abortWhenSilent(this.#connection, () => this.#hasLiveStream());
     }
     const exchange = this.#open.get(down.job);
     if (down.isFinished) {
       this.#open.delete(down.job);
     }
     exchange?.onMessage(down);
+  }
+
+  #hasLiveStream() {
+    return [...this.#open.values()].some((exchange) => exchange.isLive);
   }
 
   #failAll(error) {
@@ -158,14 +162,15 @@ export class Gateways {
 }
 
 /**
- * Starts a timer that ends the connection if its gateway falls silent, because a live stream has no other timeout. It
- * counts ticks instead of reading the clock, so that a program which blocks its own event loop keeps the connection.
+ * Starts a timer that ends the connection if its gateway falls silent during a live stream, which has no other timeout.
+ * It counts ticks instead of reading the clock, so that a program which blocks its own event loop keeps the connection.
  */
-function abortWhenSilent(connection) {
+function abortWhenSilent(connection, hasLiveStream) {
   let received = connection.received();
   let missed = 0;
   return setInterval(() => {
-    missed = connection.received() === received ? missed + 1 : 0;
+    const isSilent = connection.received() === received;
+    missed = isSilent && hasLiveStream() ? missed + 1 : 0;
     received = connection.received();
     if (missed === MAX_MISSED_KEEPALIVES) {
       connection.abort("the gateway does not respond");

@@ -39,6 +39,7 @@ public class Caller {
     private final PrintStream output;
     private final Options options = new Options();
     private long limit = Long.MAX_VALUE;
+    private boolean cancelsAfterFirstResult;
 
     private Caller(PrintStream output) {
         this.output = output;
@@ -74,6 +75,7 @@ public class Caller {
                 case "header" -> options.header(fields[1], fields[2]);
                 case "affinity" -> options.affinity(fields[1]);
                 case "limit" -> limit = Long.parseLong(fields[1]);
+                case "cancel" -> cancelsAfterFirstResult = true;
                 case "trust" -> trust(Path.of(fields[1]));
                 default -> throw new IllegalArgumentException(option);
             }
@@ -115,9 +117,15 @@ public class Caller {
         }
     }
 
+    @SuppressWarnings("try") // closing a stream is how it is cancelled
     private void stream(PalmClient client, String route, String payload) {
         try (Stream<String> results = client.stream(route, payload, String.class, options)) {
-            results.limit(limit).forEachOrdered(result -> print(0, result));
+            results.limit(limit).forEachOrdered(result -> {
+                print(0, result);
+                if (cancelsAfterFirstResult) {
+                    results.close();
+                }
+            });
         } catch (PalmException error) {
             print(-1, error);
         }

@@ -13,6 +13,7 @@ async function serve(socket) {
   const [urls, token, mode, route, ...settings] = (await lines.next()).value.split("\t");
   const options = { returns: "text", headers: {} };
   let limit = Infinity;
+  const controller = new AbortController();
   for (const [name, value, second] of settings.map((setting) => setting.split("="))) {
     if (name === "ordered") options.ordered = true;
     else if (name === "once") options.atMostOnce = true;
@@ -20,6 +21,7 @@ async function serve(socket) {
     else if (name === "header") options.headers[value] = second;
     else if (name === "affinity") options.affinity = value;
     else if (name === "limit") limit = Number(value);
+    else if (name === "cancel") options.signal = controller.signal;
     else if (name === "trust") globalAgent.options.ca = readFileSync(value);
   }
   const client = new PalmClient(urls.split(","), { token });
@@ -53,6 +55,7 @@ async function serve(socket) {
         let count = 0;
         for await (const result of client.stream(route, line, options)) {
           if (!print(0, result)) await once(socket, "drain");
+          if (options.signal) controller.abort();
           if (++count === limit) break;
         }
       } catch (error) {

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.gateway.conftest import Served, gateway
@@ -65,6 +67,13 @@ def test_generator_waits_for_its_reader_and_is_closed_when_it_leaves(
         until_closed(feed)
 
 
+def test_cancelled_stream_drops_its_unread_results(callers: CallerProcess, served: Served, tmp_path: Path) -> None:
+    feed = Feed(tmp_path, ENDLESS)
+    lines = callers.run(served.url, "stream", ROUTE, "cancel", lines=[feed.request])
+    assert [line for line in lines if "AbortError" not in line] == ["0 0"]
+    until_closed(feed)
+
+
 def test_timeout_limits_silence_but_not_a_pause_of_the_reader(
     callers: CallerProcess, served: Served, tmp_path: Path
 ) -> None:
@@ -97,6 +106,25 @@ def test_lost_gateway_ends_the_stream_without_repeating_it(
         assert feed.runs == 1
         caller.send([Feed(tmp_path, 1).request])
         assert caller.rest() == ["0 0"]
+
+
+def test_connection_outlasts_a_frozen_gateway_once_its_live_stream_has_ended(
+    callers: CallerProcess, served: Served, tmp_path: Path
+) -> None:
+    """A new connection would repeat the client's ordinary calls, and fail those that are at-most-once."""
+    frozen = gateway(served.cluster)
+    process, port = psutil.Process(frozen.gateway.pid), int(frozen.url.rpartition(":")[2])
+    clients = []
+    with callers.start(frozen.url, "stream", ROUTE) as caller:
+        for pause_s in (7, 0):
+            caller.send([Feed(tmp_path, 0, ending="raise").request])
+            assert caller.next().startswith("-1 HandlerFailed")
+            clients.append({each.raddr for each in process.net_connections() if each.laddr.port == port})
+            process.suspend()
+            time.sleep(pause_s)
+            process.resume()
+    frozen.gateway.kill()
+    assert clients[0] == clients[1]
 
 
 def test_killed_instance_ends_the_stream_with_fate_unknown(

@@ -156,9 +156,9 @@ final class GatewaySocket implements AutoCloseable {
         }
     }
 
-    /** Makes {@link #read} give up sooner on a silent gateway, because a live stream has no other timeout. */
-    void expectKeepalives() throws IOException {
-        socket.setSoTimeout(LIVE_READ_TIMEOUT_MS);
+    /** Makes {@link #read} give up sooner on a silent gateway during a live stream, which has no other timeout. */
+    void setHasLiveStream(boolean hasLiveStream) throws IOException {
+        socket.setSoTimeout(hasLiveStream ? LIVE_READ_TIMEOUT_MS : READ_TIMEOUT_MS);
     }
 
     /** Sends a message. Blocks for as long as the peer is not reading. */

@@ -223,12 +223,16 @@ final class Gateways {
             }
         });
         try {
+            boolean hasLiveStream = false;
             while (true) {
                 Down down = new Down(opened.socket.read());
-                if (down.isLive) {
-                    opened.socket.expectKeepalives();
-                }
                 onMessage(opened, down);
+                // A stream that its reader has closed is noticed at the next keepalive.
+                boolean isKeepalive = down.job == 0;
+                if (down.isLive || hasLiveStream && (down.isFinished || isKeepalive)) {
+                    hasLiveStream = hasLiveStream();
+                    opened.socket.setHasLiveStream(hasLiveStream);
+                }
             }
         } catch (GatewaySocket.Closed closed) {
             withLock(() -> {
@@ -289,6 +293,15 @@ final class Gateways {
                 exchange.fail(new PalmException.FateUnknown(
                     "the live stream lost its gateway, and is never repeated: start a new one (" + lastError + ")", false));
             }
+        }
+    }
+
+    private boolean hasLiveStream() {
+        lock.lock();
+        try {
+            return open.values().stream().anyMatch(exchange -> exchange.isLive);
+        } finally {
+            lock.unlock();
         }
     }
 

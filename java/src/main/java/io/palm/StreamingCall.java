@@ -63,10 +63,11 @@ final class StreamingCall extends GatewayCall {
         return result;
     }
 
-    /** Cancels the call if it is unfinished. */
+    /** Cancels the call if it is unfinished, and drops the unread results of a live stream. */
     void close() {
         gateways.lock.lock();
         try {
+            liveBatches.clear();
             if (!isFinished) {
                 cancel(gateways);
                 fail(null);
