@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from palm.errors import BadRequest
+from palm.gateway.memory import Reservation
 from palm.wire.gateway import encode_streamed_results
 
 WINDOW_RESULTS = 4_096
@@ -24,28 +25,38 @@ BATCH_BYTES = 1 << 16
 class LiveWriter:
     """The window of one live stream. Results that are ready in the same turn of the event loop share a message."""
 
-    def __init__(self, number: int, send: Callable[[bytes], None]) -> None:
+    def __init__(
+        self,
+        number: int,
+        send: Callable[[bytes], None],
+        wait_until_sent: Callable[[], Awaitable[None]],
+        reservation: Reservation,
+    ) -> None:
         self._number = number
         self._send = send
+        self._wait_until_sent = wait_until_sent
+        self._reservation = reservation
         self._batch: list[bytes] = []
         self._batch_bytes = 0
         self._unacknowledged: deque[tuple[int, int]] = deque()
         """The number of results and of bytes in each batch that has been sent."""
         self._unread_results = 0
-        self.unread_bytes = 0
+        self._unread_bytes = 0
         self._acknowledged = asyncio.Event()
 
     async def write(self, result: bytes) -> None:
         """Queue a result, and wait until there is room for another."""
+        self._reservation.hold_result(self._unread_bytes + len(result))
         if not self._batch:
             asyncio.get_running_loop().call_soon(self.flush)
         self._batch.append(result)
         self._batch_bytes += len(result)
         self._unread_results += 1
-        self.unread_bytes += len(result)
+        self._unread_bytes += len(result)
         if self._batch_bytes >= BATCH_BYTES:
             self.flush()
-        while self._unread_results >= WINDOW_RESULTS or self.unread_bytes >= WINDOW_BYTES:
+            await self._wait_until_sent()  # other calls must not queue behind a whole window
+        while self._unread_results >= WINDOW_RESULTS or self._unread_bytes >= WINDOW_BYTES:
             self._acknowledged.clear()
             await self._acknowledged.wait()
 
@@ -62,5 +73,6 @@ class LiveWriter:
         for _ in range(batches):
             count, size_bytes = self._unacknowledged.popleft()
             self._unread_results -= count
-            self.unread_bytes -= size_bytes
+            self._unread_bytes -= size_bytes
+        self._reservation.shrink(self._unread_bytes)
         self._acknowledged.set()

@@ -34,7 +34,7 @@ from a gateway that sends nothing for two intervals.
 
 KEEPALIVE_S = 0.5
 """The interval between empty messages, once a connection has had a live stream. Such a stream may have no timeout, so
-its client gives up a gateway that is silent for 4 s, which is less than the lease of an instance.
+while one is open, its client disconnects after 4 s of silence, which is less than the lease of an instance.
 """
 
 _MAX_CLOSE_REASON_BYTES = 120
@@ -103,8 +103,8 @@ class Connection:
         self._live_streams: dict[int, LiveWriter] = {}
         self._keepalive: asyncio.TimerHandle | None = None
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
-        """The queue of messages to send to the client. A None in the queue closes the connection."""
+        self._outgoing: asyncio.Queue[bytes | asyncio.Event | None] = asyncio.Queue()
+        """The queue of messages to send to the client. An event is set in its turn, and None closes the connection."""
         self._closes_when_idle = False
 
     async def run(self) -> None:
@@ -195,7 +195,7 @@ class Connection:
                 final_message = wire.encode_end(number, PalmError(INTERNAL_ERROR))
             self._outgoing.put_nowait(final_message)
             if len(final_message) > SMALL_BYTES:
-                await self._outgoing.join()  # keeps the reservation until the result is sent
+                await self._wait_until_sent()  # keeps the reservation until the result is sent
 
     async def _run_call(self, number: int, begin: wire.Begin, payloads: list[bytes], reservation: Reservation) -> bytes:
         if len(payloads) != 1:
@@ -211,24 +211,23 @@ class Connection:
     async def _run_stream(self, number: int, begin: wire.Begin, payload: bytes, reservation: Reservation) -> None:
         runner, results = self._client.submit_call(begin, payload)
         if not begin.again:  # otherwise a live stream only fails
-            runner.when_live(partial(self._on_live, number))
+            runner.when_live(partial(self._on_live, number, reservation))
         try:
             async with aclosing(results):
                 async for result in results:
                     if (writer := self._live_streams.get(number)) is not None:
-                        reservation.hold_result(writer.unread_bytes + len(result))
                         await writer.write(result)
                         continue
                     reservation.hold_result(len(result))
                     self._outgoing.put_nowait(wire.encode_streamed_results(number, [result]))
                     if len(result) > SMALL_BYTES or self._outgoing.qsize() > _MAX_QUEUED_RESULTS:
-                        await self._outgoing.join()
+                        await self._wait_until_sent()
         finally:
             if (writer := self._live_streams.pop(number, None)) is not None:
                 writer.flush()  # the last results precede the end, or the error
 
-    def _on_live(self, number: int) -> None:
-        self._live_streams[number] = LiveWriter(number, self._outgoing.put_nowait)
+    def _on_live(self, number: int, reservation: Reservation) -> None:
+        self._live_streams[number] = LiveWriter(number, self._outgoing.put_nowait, self._wait_until_sent, reservation)
         self._outgoing.put_nowait(wire.encode_live(number))
         if self._keepalive is None:
             self._keep_alive()
@@ -248,8 +247,16 @@ class Connection:
             if scope := job.take_scope():
                 await scope.leave(sys.exception())
 
+    async def _wait_until_sent(self) -> None:
+        """Wait for the messages that are queued now. On a slow link, a live stream may never let the queue empty."""
+        sent = asyncio.Event()
+        self._outgoing.put_nowait(sent)
+        await sent.wait()
+
     async def _write_messages(self) -> None:
         while (message := await self._outgoing.get()) is not None:
-            await self._socket.send_bytes(message)
+            if isinstance(message, asyncio.Event):
+                message.set()
+            else:
+                await self._socket.send_bytes(message)
             del message  # an idle connection must not keep its last result
-            self._outgoing.task_done()

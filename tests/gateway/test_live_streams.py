@@ -154,9 +154,9 @@ def test_generator_waits_for_a_grpc_stub_and_is_closed_when_it_cancels(served: S
         until_closed(feed)
 
 
-async def begin(client: WebSocketClient, feed: Feed, **options: object) -> None:
+async def begin(client: WebSocketClient, feed: Feed, job: int = 1, **options: object) -> None:
     fields = {"route": ["ticker.numbers"], "call": True, "stream": True, "accepts_live": True} | options
-    await client.send(begin=pb.Begin(**fields), payload=[feed.request.encode()])
+    await client.send(job, begin=pb.Begin(**fields), payload=[feed.request.encode()])
 
 
 async def next_of_stream(client: WebSocketClient) -> pb.Down:
@@ -191,6 +191,38 @@ async def test_websocket_gets_one_window_until_it_acknowledges(served: Served, t
             await client.send(taken=len(batches))
         await client.send(cancel=True)
         await asyncio.to_thread(until_closed, feed)
+
+
+@in_loop
+async def test_busy_live_streams_do_not_starve_an_ordinary_stream(served: Served, tmp_path: Path) -> None:
+    """The link is slow, and their windows hold more than its buffers, so they always have something to send."""
+    async with connected(served) as client:
+        for job in range(2, 14):
+            await begin(client, Feed(tmp_path, ENDLESS, 70_000), job)
+        for count in range(1_500):
+            if count == 200:
+                await client.send(begin=pb.Begin(route=["ticker.ordinary"], call=True, stream=True), payload=[b"0"])
+            down = await client.receive()
+            if down.over:
+                break
+            if down.job > 1 and down.payload:
+                await client.send(down.job, taken=1)
+            await asyncio.sleep(0.003)
+    assert down == pb.Down(job=1, over=True)
+
+
+@in_loop
+async def test_idle_stream_releases_the_memory_of_consumed_results(served: Served, tmp_path: Path) -> None:
+    """Each feed starts with a snapshot, and together these exceed the gateway's memory."""
+    small = gateway(served.cluster, "--buffer-memory", "64")
+    async with connected(small) as client:
+        for job in range(1, 20):
+            await begin(client, Feed(tmp_path, 1, 4 << 20, "wait"), job)
+            while not (down := await client.receive()).payload:
+                assert not down.over, down.error.text
+            assert (down.job, int(down.payload[0][:10])) == (job, 0)
+            await client.send(job, taken=1)
+    small.gateway.kill()
 
 
 @pytest.mark.parametrize(
