@@ -21,6 +21,9 @@ WINDOW_BYTES = 2 << 20
 BATCH_BYTES = 1 << 16
 """The size at which a batch is sent, even if more results are ready."""
 
+TURN_BYTES = 1 << 19
+"""How much a stream queues before it waits for the socket, so that other calls are not behind a whole window."""
+
 
 class LiveWriter:
     """The window of one live stream. Results that are ready in the same turn of the event loop share a message."""
@@ -38,6 +41,7 @@ class LiveWriter:
         self._reservation = reservation
         self._batch: list[bytes] = []
         self._batch_bytes = 0
+        self._turn_bytes = 0
         self._unacknowledged: deque[tuple[int, int]] = deque()
         """The number of results and of bytes in each batch that has been sent."""
         self._unread_results = 0
@@ -51,11 +55,14 @@ class LiveWriter:
             asyncio.get_running_loop().call_soon(self.flush)
         self._batch.append(result)
         self._batch_bytes += len(result)
+        self._turn_bytes += len(result)
         self._unread_results += 1
         self._unread_bytes += len(result)
         if self._batch_bytes >= BATCH_BYTES:
             self.flush()
-            await self._wait_until_sent()  # other calls must not queue behind a whole window
+        if self._turn_bytes >= TURN_BYTES:
+            self._turn_bytes = 0
+            await self._wait_until_sent()
         while self._unread_results >= WINDOW_RESULTS or self._unread_bytes >= WINDOW_BYTES:
             self._acknowledged.clear()
             await self._acknowledged.wait()
