@@ -7,12 +7,18 @@ import itertools
 import logging
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 import palm
-from palm import FateUnknown, HandlerFailed, RegisteredServer
+from palm import FateUnknown, Files, HandlerFailed, RegisteredServer
+from palm.core.client.node import ClientNode
+from palm.core.control import LiveReport, LiveResults
+from palm.core.event import ControlReceived
 from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS, MAX_WINDOW_RESULTS
+from palm.core.server.node import ServerNode
 from palm.errors import BadRequest, DeadlineExpired, WaitTimeout
 from palm.runtime.user_code.declarations.functions import functions_of
 from palm.testing import Simulation, explore, simulate
@@ -392,6 +398,28 @@ def test_function_reads_another_servers_live_stream(sim, log: Log, relay: str, e
     assert (log.starts, log.ends) == (1, 1)
 
 
+@pytest.mark.parametrize("relay", ["relay", "relay_async"])
+def test_function_stops_reading_a_blocked_generator_when_its_own_reader_leaves(log: Log, relay: str) -> None:
+    """A `def` generator cannot answer a request to stop before its next `yield`."""
+
+    class Feed(feed_server(log)):
+        @palm.rpc(live=True, concurrency=1)
+        def count_async(self, every: float) -> Iterator[str]:
+            yield from self.count(every=every)
+
+    with simulate(Feed, seed=1) as sim:
+        sim.serve(Relay)
+        client = sim.client()
+        results = client.stream(f"relay.{relay}", {"every": 20})
+        assert next(results) == b"0"
+
+        results.close()
+        sim.run(3)
+
+        in_flight = {status.instance.server: status.pong.in_flight for status in client.survey()}
+        assert in_flight == {"relay": 0, "feed": 1}
+
+
 def test_everything_but_a_stream_of_one_stage_is_refused(sim, log: Log) -> None:
     client = sim.client()
     attempts = {
@@ -404,6 +432,53 @@ def test_everything_but_a_stream_of_one_stage_is_refused(sim, log: Log) -> None:
         with pytest.raises(palm.PalmError, match=f"feed.count has live=True.*{word}.*read it with `stream`"):
             attempt()
     assert log.starts == 0
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_named_job_is_refused(log: Log, tmp_path: Path, direct: bool) -> None:
+    (tmp_path / "in.jsonl").write_text("{}\n")
+    with Simulation(seed=1) as sim:
+        sim.serve(feed_server(log), allow_files=[tmp_path])
+        with pytest.raises(BadRequest, match="feed.count has live=True.*a job.*read it with `stream`"):
+            sim.client().run("export", Files(tmp_path / "in.jsonl"), "feed.count", direct=direct)
+    assert log.starts == 0
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_only_a_program_with_the_option_sends_the_new_messages(live: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Feed(RegisteredServer):
+        @palm.rpc(live=live)
+        async def count(self, to: int) -> AsyncIterator[int]:
+            for number in range(to):
+                yield number
+                await asyncio.sleep(0.1)
+
+    received: set[type] = set()
+
+    def recording(handle):
+        def record(node, event, now):
+            if isinstance(event, ControlReceived):
+                received.add(type(event.control))
+            return handle(node, event, now)
+
+        return record
+
+    for node in (ClientNode, ServerNode):
+        monkeypatch.setattr(node, "handle", recording(node.handle))
+    with simulate(Feed, instances=2, seed=1) as sim:
+        client = sim.client()
+        sim.inject("lose", link="client <-> feed[0]", chance=0.2, seconds=30)
+        streams = [client.stream("feed.count", {"to": 50}) for _ in range(4)]
+        sim.run(2)
+        streams.pop().close()
+        sim.scale("feed", 3)
+        sim.crash("feed[1]")
+        sim.drain("feed[0]")
+        for stream in streams:
+            with suppress(FateUnknown):
+                list(stream)
+
+    assert (LiveResults in received, LiveReport in received) == (live, live)
 
 
 def test_deploy_that_adds_the_option_serves_streams_from_both_versions(log: Log) -> None:

@@ -89,6 +89,8 @@ class ResultWait:
         if engine is None or job.has_ended:
             return
         stop = origin.poll(engine.host.now())
+        if stop is Stop.REQUEST and job.is_live:
+            stop = Stop.CANCEL  # a `def` generator would answer only at its next `yield`, which may never come
         if stop is Stop.CANCEL:
             job.cancel()
         elif stop is Stop.REQUEST and job.number is not None:
