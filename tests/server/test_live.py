@@ -496,6 +496,30 @@ def test_deploy_that_adds_the_option_serves_streams_from_both_versions(log: Log)
     assert 0 < log.starts < 30
 
 
+@pytest.mark.parametrize("is_rolling", [False, True])
+def test_deploy_that_adds_the_option_repeats_no_result_of_a_running_stream(log: Log, is_rolling: bool) -> None:
+    class Earlier(RegisteredServer):
+        @palm.rpc
+        async def count_async(self, to: int, every: float) -> AsyncIterator[str]:
+            for number in range(to):
+                yield str(number)
+                await asyncio.sleep(every)
+
+    with simulate(Earlier, name="feed", seed=1) as sim:
+        results = sim.client().stream("feed.count_async", {"to": 50, "every": 1})
+        sim.run(3)
+        if is_rolling:
+            sim.upgrade("feed", feed_server(log))
+        else:
+            sim.crash("feed[0]")
+            sim.run(2)
+            sim.serve(feed_server(log))
+
+        assert len(read_until(FateUnknown, results)) >= 3
+        sim.run(1)
+        assert log.starts == log.ends
+
+
 @pytest.mark.parametrize("option", [{"process": True}, {"batch": 2}, {"retries": 1}], ids=lambda option: [*option][0])
 def test_conflicting_option_is_refused(option: dict) -> None:
     def prices(self, symbol):
