@@ -1,4 +1,4 @@
-"""The warnings that a job's data frames differ from those that pandas would read and write.
+"""The warnings that a job's data frames differ from those of pandas, or that its times of day lose nanoseconds.
 
 Sources and sinks report a `Finding` for each column. In a direct job they run in the workers, which cannot know what
 the job has logged, so their answers carry the findings to the client. Only the client turns findings into text.
@@ -22,10 +22,11 @@ MISSING_INTEGERS = "missing integers"
 UNREAD_INDEX = "unread index"
 UNRETURNED_INDEX = "unreturned index"
 UNNAMED_INDEX = "unnamed index"
+TRUNCATED_TIMES = "truncated times"
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """A difference from pandas in one column of the source or sink at `url`.
+    """The cause of a warning about one column of the source or sink at `url`.
 
     Attributes:
         column: The name of the column or index, or "" for an unnamed index.
@@ -117,12 +118,20 @@ def _unnamed_index(findings: Sequence[Finding]) -> str:
     return "does not get the unnamed index of the function's results: if it holds ids or dates, return df.reset_index()"
 
 
+def _truncated_times(findings: Sequence[Finding]) -> str:
+    return (
+        f"has times of day with nanoseconds in {_names(findings)}, of which the function gets only the microseconds: "
+        "to keep every digit, declare the field as str"
+    )
+
+
 _TEXTS: dict[str, Callable[[Sequence[Finding]], str]] = {
     NUMBERS_AS_TEXT: _numbers_as_text,
     MISSING_INTEGERS: _missing_integers,
     UNREAD_INDEX: _unread_index,
     UNRETURNED_INDEX: _unreturned_index,
     UNNAMED_INDEX: _unnamed_index,
+    TRUNCATED_TIMES: _truncated_times,
 }
 
 

@@ -2,10 +2,13 @@
 
 Each column has ordinary values, which must arrive, and extreme ones, which may fail. A folder usually gets its rows in
 two runs, so that the later ones meet a settled schema, and with it the fast paths.
+
+There is one exception: a `time` field gets only the microseconds of a Parquet column, with a warning.
 """
 
 import json
 import math
+import re
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -190,7 +193,7 @@ def stored_values(folder, column, shape):
         table = pyarrow.parquet.read_table(path)
         cells = table["cell"].combine_chunks()
         if cells.type == pyarrow.string() and column.hint is not str:
-            values = [parse_number(column, text) for text in cells.to_pylist()]
+            values = [parse_text(column, text) for text in cells.to_pylist()]
         else:
             values = comparable(shape.values(cells))
         for id, value in zip(table["id"].to_pylist(), values, strict=True):
@@ -199,13 +202,22 @@ def stored_values(folder, column, shape):
     return stored
 
 
-def parse_number(column, text):
+def parse_text(column, text):
     # Limit in docs/reference/file-formats.md: "If those need more than 38 digits, the column is text."
-    assert column.hint in (int, Decimal), f"the column has become text: {text}"
+    # Limit in docs/reference/sql-and-kafka.md: "Durations with nanoseconds make a new Parquet column text."
+    assert column.hint in (int, Decimal) or column is COLUMNS["duration in ns"], f"the column has become text: {text}"
     if text is None:
         return None
-    number = text.removeprefix('{"inner":').strip('[]"}')
-    return None if number == "null" else Decimal(number)
+    value = text.removeprefix('{"inner":').strip('[]"}')
+    if value == "null":
+        return None
+    return parse_nanoseconds(value) if column.hint is timedelta else Decimal(value)
+
+
+def parse_nanoseconds(duration):
+    """Parse a duration as pandas writes it, with a sign only for the days."""
+    days, hours, minutes, seconds = map(Decimal, re.fullmatch(r"P(.+)DT(.+)H(.+)M(.+)S", duration).groups())
+    return (((days * 24 + hours) * 60 + minutes) * 60 + seconds) * 10**9
 
 
 def check_job(sim, rng, column, *, is_direct, is_folder):
@@ -230,6 +242,9 @@ def check_job(sim, rng, column, *, is_direct, is_folder):
 
     stored = stored_values(root / "out", column, shape)
     given = ordinary | others
+    if column is COLUMNS["time in ns"] and function != "untyped":
+        given = {id: ticks and ticks - ticks % 1000 for id, ticks in given.items()}
+        assert stored.keys() == given.keys()
     assert stored == {id: expected_value(column, given[id]) for id in stored}, function
     failures = [str(failure.error) for failure in client.named_jobs.failures(name)]
     missing = given.keys() - stored.keys()
@@ -297,6 +312,37 @@ def test_column_with_any_name_is_checked(name):
     lines = b'{"other":1}\n' + json.dumps({name: "NaN"}).encode() + b"\n"
     with pytest.raises(ResultRejected, match="has NaN"):
         unstorable.check_storable(lines, {name: "decimal"}, ())
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize(("shape", "nanoseconds"), [("scalar", 0), ("scalar", 999), ("list", 1), ("struct", 1)])
+def test_time_field_gets_microseconds_and_one_warning_if_digits_are_lost(sim, caplog, is_direct, shape, nanoseconds):
+    column, shape = COLUMNS["time in ns"], SHAPES[shape]
+    last_microsecond = 86_400 * 10**9 - 1000
+    for id in 1, 2:
+        write_source(sim.folder / f"in/{id}", column, shape, {id: last_microsecond + nanoseconds}, is_csv=False)
+    sim.serve(server_for(shape.hint(time)), name="rows", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / "in/*"), Files(sim.folder / "out/{id}.parquet")
+
+    sim.client().run("job", source, "rows.typed", into=sink, direct=is_direct)
+
+    assert stored_values(sim.folder / "out", column, shape) == {1: last_microsecond, 2: last_microsecond}
+    assert sum("nanoseconds in 'cell'" in message for message in caplog.messages) == bool(nanoseconds)
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize("path", ["all.parquet", "{id}.parquet"])
+def test_durations_keep_their_nanoseconds(sim, is_direct, path):
+    column, shape = COLUMNS["duration in ns"], SHAPES["scalar"]
+    values = dict(enumerate([1, -1, 10**9, 2**63 - 1, None]))
+    write_source(sim.folder / "in", column, shape, values, is_csv=False)
+    (sim.folder / "out").mkdir()
+    sim.serve(server_for(timedelta), name="rows", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / "in.parquet"), Files(sim.folder / "out" / path)
+
+    sim.client().run("job", source, "rows.untyped", into=sink, direct=is_direct)
+
+    assert stored_values(sim.folder / "out", column, shape) == values
 
 
 def test_negative_duration_in_pandas_notation_is_a_duration():

@@ -15,10 +15,11 @@ from palm.connectors.files.formats.csv_writer import Rows
 from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.errors import BadRequest
+from palm.named_jobs.frame_warnings import TRUNCATED_TIMES, Finding
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import decode_result, typed_value
 from palm.named_jobs.unreadable import Unreadable
-from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, map_of
+from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, map_of, scalars_in
 from palm.payloads.declared import StringForm
 from palm.payloads.values import check_finite
 
@@ -135,10 +136,26 @@ class ParquetRows:
                 del self._recent[0]
             self._recent.append(batch)
             self._recent_end = self._next_row + len(batch)
-            columns = _cells_by_name(batch)
-            for record in self._encode_together(batch, columns) or self._encode_each(batch, columns):
+            truncated = self._truncate_times(batch)
+            columns = _cells_by_name(truncated)
+            for record in self._encode_together(truncated, columns) or self._encode_each(truncated, columns):
                 self._next_row += 1
                 yield record
+
+    def _truncate_times(self, batch: Any) -> Any:
+        """Drop the nanoseconds that the function's `time` fields cannot hold, with a warning.
+
+        Other sources fail such rows, but programs written for 0.10.0 rely on receiving them from Parquet.
+        """
+        from palm.connectors.files.formats.arrow_columns import with_microsecond_times  # imports pyarrow
+
+        for index, name in self._columns.truncated_times.items():
+            column = batch.column(index)
+            truncated = column.cast(with_microsecond_times(column.type), safe=False)
+            if truncated.cast(column.type) != column:
+                self._job_types.frames.report([Finding(TRUNCATED_TIMES, self._name, name)])
+                batch = batch.set_column(index, name, truncated)
+        return batch
 
     @cached_property
     def _record_class(self) -> Callable[..., Any] | None:
@@ -196,9 +213,14 @@ class _Columns:
 
         self.types: dict[str, ColumnType] = {}
         self._nested: dict[str, ColumnType] = {}
-        for field in schema:
+        self.truncated_times: dict[int, str] = {}
+        """The names of the columns in nanoseconds that the function takes as `time`, by their index."""
+        for index, field in enumerate(schema):
             has_maps = "map<" in str(field.type)
-            hint = (hinted_fields() or {}).get(field.name) if has_maps else None
+            has_nanoseconds = "time64[ns]" in str(field.type)
+            hint = (hinted_fields() or {}).get(field.name) if has_maps or has_nanoseconds else None
+            if has_nanoseconds and hint and "time64" in scalars_in(hint.type):
+                self.truncated_times[index] = field.name
             self.types[field.name] = _column_type(field.type, hint.type if hint else None)
             if is_json_text(field):
                 self.types[field.name] = "json[text]"

@@ -18,15 +18,16 @@ from palm.errors import ResultRejected
 from palm.named_jobs.row_values import NANOSECONDS, typed_value
 from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars_in
 
-_MICROSECOND_KINDS = {"time64", "duration"}
-"""A timestamp is not among them, because its column gets the nanoseconds of the source's."""
-
 _SEARCHES: list[tuple[set[str], Callable[[bytes], object]]] = [
     ({"decimal"}, lambda text: b"NaN" in text or b"Infinity" in text),
     ({"duration"}, re.compile(rb"P\d{9}").search),
-    (_MICROSECOND_KINDS, re.compile(rb'\.\d{6}0*+[1-9]\d*+[S"]').search),
+    ({"time64"}, re.compile(rb'\.\d{6}0*+[1-9]\d*+"').search),
 ]
-"""Kinds of columns, each with a search that matches in JSON with a value that they cannot hold."""
+"""Kinds of columns, each with a search that matches in JSON with a value that they cannot hold.
+
+Other nanoseconds are kept. A timestamp's column gets the unit of the source's, and a duration's column becomes text,
+which programs written for 0.10.0 rely on.
+"""
 
 _MIN_DURATION = timedelta(days=-106_751_991)
 _MAX_DURATION = timedelta(microseconds=2**63 - 1)
@@ -84,7 +85,7 @@ def _check_text(column: str, text: str, column_type: ColumnType) -> None:
         raise ResultRejected(
             f"the column {column!r} has a duration of {value.days} days, too long for Parquet: replace it with None"
         )
-    if kind_of(column_type) in _MICROSECOND_KINDS and NANOSECONDS.search(text):
+    if kind_of(column_type) == "time64" and NANOSECONDS.search(text):
         raise ResultRejected(
             f"the column {column!r} has {text!r:.60}, whose nanoseconds would be lost: round it to microseconds, or "
             "declare the field as str"
