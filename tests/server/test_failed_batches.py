@@ -247,6 +247,20 @@ def test_failed_batch_frees_its_memory_before_the_halves_run(kind, middleware, e
     assert held == [0] * 7
 
 
+def test_exception_that_is_a_frozen_dataclass_reaches_its_caller_through_middleware():
+    @dataclass(frozen=True)
+    class TooLong(Exception):
+        text: str
+
+    class Strict(Model):
+        def error_for(self, texts, tries):
+            return TooLong("long") if "long" in texts else None
+
+    outcomes = run(Strict().server("def", middleware=True, batch=2, bisect=True), as_calls, ["short", "long"])
+
+    assert outcomes == ["SHORT", "TooLong: long"]
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_halves_do_not_start_after_the_deadline(kind):
     model = Model(seconds=1)
