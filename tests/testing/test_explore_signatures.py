@@ -60,3 +60,14 @@ def test_each_argument_reaches_its_parameter(function):
 
     briefly(test)(1, 2, c=3)
     assert results[0] == [1, 2, 3]
+
+
+def test_a_wrapper_that_takes_only_keywords_gets_them():
+    results = []
+
+    @wraps(lambda number, sim: None)
+    def test(**kwargs):
+        results.append(kwargs["number"])
+
+    briefly(test)(1)
+    assert results[0] == 1

@@ -140,6 +140,7 @@ def _wrap_test(
         parameters=[parameter for parameter in signature.parameters.values() if has_sim or parameter.name != "sim"]
     )
     own_session = Session()
+    is_keyword_only = _takes_only_keywords(test)
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -151,7 +152,7 @@ def _wrap_test(
             fresh = {name: fixtures.get(name, value) for name, value in arguments.items()}
             if "sim" in signature.parameters:
                 fresh["sim"] = sim
-            positional = _pop_positional(fresh, signature, len(args))
+            positional = [] if is_keyword_only else _pop_positional(fresh, signature, len(args))
             result = test(*positional, **fresh)
             if inspect.iscoroutine(result):
                 sim.complete(result)
@@ -171,6 +172,12 @@ def _arguments_by_name(bound: inspect.BoundArguments) -> dict[str, Any]:
     for name, value in bound.arguments.items():
         named |= value if bound.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
     return named
+
+
+def _takes_only_keywords(test: Test) -> bool:
+    """Whether a test, or the wrapper that another decorator has put around it, has no positional parameters."""
+    parameters = inspect.signature(test, follow_wrapped=False).parameters.values()
+    return all(parameter.kind >= inspect.Parameter.KEYWORD_ONLY for parameter in parameters)
 
 
 def _pop_positional(arguments: dict[str, Any], signature: inspect.Signature, count: int) -> list[Any]:
