@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from palm.testing import explore
+from tests.testing.web import factory
 from tests.testing.web.applications import fastapi_app, visitors
 
 pytestmark = pytest.mark.filterwarnings("ignore::palm.testing.WeakTestWarning")
@@ -27,3 +28,10 @@ def test_a_patch_reaches_running_processes_and_leaves_their_other_globals_alone(
     with mock.patch(f"{visitors.__module__}.charge", return_value=402):
         assert client.post("/charge").json() == [402]
     assert client.post("/visits").json()[1] == 2
+
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_a_global_that_the_factory_assigns_is_shared_only_if_the_test_names_it(sim):
+    client = sim.serve_web(factory.create_app(), instances=2).client()
+    assert [client.get("/").text for _ in range(4)] == ["1", "1", "2", "2"]
+    assert factory.outbox == ["/"] * 4

@@ -76,6 +76,7 @@ class ProcessGlobals:
         """The contents that `reset` restores."""
         self._shared_parts: list[Part] = []
         """The parts that are reset, but never swapped."""
+        self._sharings: list[tuple[ModuleType | type, Sharing]] = []
         self._active: set[int] = set()
         """The indexes of the parts that each switch reads, because their owners have changed before."""
         self._idle: Snapshot | None = None
@@ -100,6 +101,7 @@ class ProcessGlobals:
         self._seen.update((id(module), module) for module in new)
         known_engines = len(self._engines)
         sharings = [(holder, self._sharing(holder)) for holder in holders]
+        self._sharings += sharings
         # A model class of an ORM is tied to registries in its library, which all processes share.
         self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind)])
         kept = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.kept]
@@ -118,6 +120,16 @@ class ProcessGlobals:
         self._initial += [(part, part.read()) for part in (*resettable, *private)]
         self._caches += [value for part in resettable for value in part.read() if is_cache(value)]
         self.switch_to(process)
+
+    def new_values(self) -> tuple[list[Any], list[Any]]:
+        """Return the objects assigned to variables since `watch`: first to the shared ones, then to the others."""
+        shared: list[Any] = []
+        private: list[Any] = []
+        for holder, sharing in self._sharings:
+            for name, value in vars(holder).items():
+                if name[-2:] != "__" and id(value) not in self._seen and not self._is_skipped(value):
+                    (shared if name in sharing.shared else private).append(value)
+        return shared, private
 
     def fork(self, process: object) -> None:
         """Give a new process a copy of the test's current state, and switch to it."""

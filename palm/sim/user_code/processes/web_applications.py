@@ -86,6 +86,10 @@ class ApplicationState(ProcessGlobals):
 
     def _separate_everything(self, app: object) -> None:
         self._unsearched = [app]
+        # The application's factory may have assigned to globals, as in `global cache; cache = {}`.
+        shared, private = self._modules.new_values()
+        self._share(shared)
+        self._add_parts(self._search(private))
         while self._unsearched:
             level, self._unsearched = self._unsearched, []
             for value in self._pass_through(level):
