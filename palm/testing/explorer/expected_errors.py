@@ -51,7 +51,11 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
     for cause in causes(error):
         if has_escaped(cause):
             return False
-        if isinstance(cause, (*_DOCUMENTED, ExplainedByFault)):
+        if isinstance(cause, ExplainedByFault):
+            # An error after a retry has the first attempt's error as its context, but is not caused by it.
+            is_propagating = isinstance(error, ExplainedByFault | ExceptionGroup)
+            return is_propagating or not cause.is_handled
+        if isinstance(cause, _DOCUMENTED):
             return True
         if isinstance(cause, errors.JournalError):
             return cause.reason == "unavailable"

@@ -8,6 +8,7 @@ Each operation is a generator that yields its waits, so that the blocking and th
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar
@@ -97,6 +98,8 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
     def __init__(self, pool: ProcessPool, request: httpx.Request, raises: bool) -> None:
         if request.url.scheme in ("ws", "wss") or request.headers.get("upgrade", "").lower() == "websocket":
             _refuse_websocket()
+        if isinstance(caught := sys.exception(), ExplainedByFault):
+            caught.is_handled = True
         self._pool = pool
         self._sim = pool.sim
         self._request = request

@@ -249,3 +249,35 @@ def test_explore_warns_if_it_could_not_see_the_call_of_serve_web():
 
     with pytest.warns(WeakTestWarning, match="call serve_web in the test or in its fixtures"):
         test()
+
+
+def create_orders_app(orders):
+    def app(environ, start_response):
+        start_response("200 OK", [])
+        orders.append(environ["PATH_INFO"])
+        return [b'{"id": 1}' if len(orders) == 1 else b"{}"]
+
+    return app
+
+
+def test_an_interrupted_request_does_not_excuse_an_error_after_its_retry():
+    @explore(budget_s=60, faults=["kill"])
+    def test(sim):
+        orders = []
+        client = sim.serve_web(create_orders_app(orders)).client()
+        try:
+            client.post("/orders")
+        except httpx.HTTPError:
+            assert client.post("/orders").json()["id"] == 1
+
+    with pytest.raises(KeyError, match="id"):
+        test()
+
+
+@explore(budget_s=0.1, faults=["kill"])
+def test_a_request_in_a_finally_block_leaves_the_error_excused(sim):
+    client = sim.serve_web(create_orders_app([])).client()
+    try:
+        client.post("/orders")
+    finally:
+        client.delete("/orders")
