@@ -284,6 +284,8 @@ class Kernel:
         self.events = 0
         """The number of callbacks and simpy events that have run."""
         self.running = False
+        self.direct_request_ns = 0
+        """How far the clock jumps when the test itself sends a request to a simulated service."""
         self._on_stop = on_stop
         """Called whenever `run` or `run_until` has finished running events."""
         self._queue: list[Any] = self.environment._queue

@@ -82,6 +82,8 @@ class Connection:
         if is_step:
             effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
             service.requests += 1
+        elif request.description and not self.kernel.running:
+            self.kernel.jump(self.kernel.direct_request_ns)
         if effect is not None:
             effect.statements, effect.is_in_transaction = request.statements, request.is_in_transaction
         fault = None if effect is None else effect.fault
