@@ -211,6 +211,18 @@ def test_drain_does_not_wait_for_a_client_whose_lease_has_expired() -> None:
         assert server.of(Drained) and len(server.sent_to(CLIENT)) == is_back
 
 
+def test_client_whose_lease_has_expired_leaves_nothing_in_memory() -> None:
+    server = Server()
+    server.receive(0, header=ONCE)
+    server.post(DrainRequested(), LinkClosed(CLIENT))
+    server.finish()
+    assert server.node._presence._looked_up == {CLIENT}
+
+    server.post(ClientGone(CLIENT))
+
+    assert server.node._presence._looked_up == set()
+
+
 def test_drain_waits_a_second_for_a_client_that_never_connected() -> None:
     """A later stage can get messages first. For at-most-once results it asks the registry."""
     before = peer_of("one")

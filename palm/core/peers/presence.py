@@ -68,7 +68,8 @@ class Presence:
             return []
         return [Abandon(job, is_over=False) for client in departed for job in self._jobs_of.get(client, ())]
 
-    def on_connected(self, client: Peer) -> None:
+    def forget(self, client: Peer) -> None:
+        """Forget that the client was looked up, because it has reconnected or is gone."""
         self._looked_up.discard(client)
 
     def look_up_leases(self, now: int, clients: Iterable[Peer] | None = None) -> list[Effect]:
