@@ -520,6 +520,28 @@ def test_deploy_that_adds_the_option_repeats_no_result_of_a_running_stream(log: 
         assert log.starts == log.ends
 
 
+@pytest.mark.parametrize("to", [1, 20])
+def test_deploy_that_adds_the_option_ignores_the_late_reply_of_the_first_run(log: Log, to: int) -> None:
+    class Earlier(RegisteredServer):
+        @palm.rpc
+        async def count_async(self, to: int, every: float) -> AsyncIterator[str]:
+            await asyncio.sleep(14)
+            for number in range(to):
+                yield str(number)
+
+    version = Earlier
+    with simulate(lambda: version(), name="feed", seed=1) as sim:
+        results = sim.client().stream("feed.count_async", {"to": to, "every": 20 / to})
+        sim.run(2)
+        sim.cut("client <-> feed[0]", 8)
+        sim.run(4)
+        version = feed_server(log)
+        sim.scale("feed", 2)
+
+        assert numbers(results) == list(range(to))
+        assert log.starts == 1
+
+
 @pytest.mark.parametrize("option", [{"process": True}, {"batch": 2}, {"retries": 1}], ids=lambda option: [*option][0])
 def test_conflicting_option_is_refused(option: dict) -> None:
     def prices(self, symbol):

@@ -111,6 +111,8 @@ class ClientFastPath:
             return None
         if job.deaths or job.tries or job.maybe_started or job.parts.by_message:  # `_end` does not clean these up
             return None
+        if job.header.live:  # `_end` does not check which instance has replied
+            return None
         if not job.queue.is_empty:  # a new message must not overtake the queued ones
             return None
         links, flow = self._balancer.ready_destinations(job.header), job.header.flow

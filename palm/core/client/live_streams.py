@@ -42,6 +42,10 @@ class LiveStreams:
     def deadline(self) -> int | None:
         return self._reminders.deadline
 
+    def is_served_by(self, number: int, peer: Peer) -> bool:
+        stream = self._streams.get(number)
+        return stream is not None and stream.link.instance.peer == peer
+
     def on_frame(self, peer: Peer, frame: LiveResults, now: int) -> list[Effect]:
         stream = self._streams.get(frame.number) or self._begin(peer, frame.number, now)
         if stream is None or stream.link.instance.peer != peer:
