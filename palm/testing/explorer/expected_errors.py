@@ -52,9 +52,10 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
         if has_escaped(cause):
             return False
         if isinstance(cause, ExplainedByFault):
+            if isinstance(error, ExceptionGroup):  # one task's interrupted request does not excuse the other tasks
+                return all(is_expected_error(member, sim, faults) for member in error.exceptions)
             # An error after a retry has the first attempt's error as its context, but is not caused by it.
-            is_propagating = isinstance(error, ExplainedByFault | ExceptionGroup)
-            return is_propagating or not cause.is_handled
+            return cause is error or cause is error.__cause__ or not cause.is_handled
         if isinstance(cause, _DOCUMENTED):
             return True
         if isinstance(cause, errors.JournalError):

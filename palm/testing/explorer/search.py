@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from palm.core.application_errors import label_of
 from palm.sim.timeline.explain import cite
+from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Step
 from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
@@ -210,7 +211,7 @@ class Search:
             coverage.points -= 1  # the injector spared a store's last replica
         if run.error is not None and run.is_error_expected:
             coverage.expected_errors[label_of(run.error)] += 1
-            coverage.interrupted_requests += isinstance(run.error, ExplainedByFault)
+            coverage.interrupted_requests += any(isinstance(cause, ExplainedByFault) for cause in causes(run.error))
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if faults == 0:
             self._add_singles(run)

@@ -281,3 +281,44 @@ def test_a_request_in_a_finally_block_leaves_the_error_excused(sim):
         client.post("/orders")
     finally:
         client.delete("/orders")
+
+
+async def post_in_task_group(sim, post, count):
+    async with sim.serve_web(create_orders_app([])).async_client() as web, asyncio.TaskGroup() as group:
+        for _ in range(count):
+            group.create_task(post(web))
+
+
+def test_a_task_group_does_not_excuse_an_error_after_a_retry():
+    async def post_with_retry(web):
+        try:
+            await web.post("/orders")
+        except httpx.HTTPError:
+            return (await web.post("/orders")).json()["missing"]
+
+    @with_each("kill")
+    async def test(sim):
+        await post_in_task_group(sim, post_with_retry, 1)
+
+    with pytest.raises(ExceptionGroup) as raised:
+        test()
+    assert raised.group_contains(KeyError)
+
+
+def test_interrupted_requests_in_a_task_group_give_no_error_or_warning(recwarn):
+    @with_each("kill")
+    async def test(sim):
+        await post_in_task_group(sim, lambda web: web.post("/orders"), 14)
+
+    test()
+    assert not [warning.message for warning in recwarn if warning.category is WeakTestWarning]
+
+
+@explore(budget_s=0.1, faults=["kill"])
+def test_an_error_raised_from_an_interrupted_request_stays_excused_after_a_cleanup(sim):
+    client = sim.serve_web(create_orders_app([])).client()
+    try:
+        client.post("/orders")
+    except httpx.HTTPError as error:
+        client.delete("/orders")
+        raise RuntimeError("could not order") from error
