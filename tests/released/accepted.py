@@ -232,6 +232,11 @@ FINISH_MAY_YIELD = Difference(
     "0.10.0 refused to start a server whose `finish` was a generator, and its error for an async one said so too.",
     ("tests/server/test_map_reduce_finish.py::test_unusable_finish_is_refused_at_startup",),
 )
+OLD_TIMES_KEEP_THEIR_INSTANT = Difference(
+    "a time from Parquet keeps its instant if its zone's offset has seconds",
+    "0.10.0 rounded the offset to minutes, which moved a time of 1843 in London by 15 s.",
+    ("tests/released/test_readers.py::test_generated_files_give_the_payloads_errors_and_blocks_of_the_release",),
+)
 PARQUET_KEEPS_VALUES = Difference(
     "a value keeps its type in Parquet, or fails its row with the cause",
     "0.10.0 turned a column into text for one NaN or one overlong duration, and stored a long decimal as another "
@@ -279,5 +284,6 @@ ACCEPTED = (
     UNAUTHORIZED_HAS_A_CHALLENGE,
     DETAILS_ARE_LIKE_RESULTS,
     FINISH_MAY_YIELD,
+    OLD_TIMES_KEEP_THEIR_INSTANT,
     PARQUET_KEEPS_VALUES,
 )

@@ -114,7 +114,10 @@ def arrow_kinds() -> list[tuple]:
         clocks_go_back = 1_698_541_200 * second
         usual = [clocks_go_back, clocks_go_back - second // 2, clocks_go_back - 10**7 * second]
         odd = [1, -1, -4 * 10**9 * second, 4_118_000_000 * second, 2**63 - 1, -(2**63), 253_402_300_799_000]
-        kinds += [(pa.timestamp(unit, zone), usual, odd) for zone in (None, "UTC", "Europe/London", "-03:30")]
+        # Until 1847, London's offset had seconds. See `accepted.OLD_TIMES_KEEP_THEIR_INSTANT`.
+        since_1849 = [max(value, -38 * 10**8 * second) for value in odd]
+        for zone in None, "UTC", "Europe/London", "-03:30":
+            kinds.append((pa.timestamp(unit, zone), usual, since_1849 if zone == "Europe/London" else odd))
     return kinds
 
 
