@@ -91,6 +91,38 @@ class Shop(palm.RegisteredServer):
         return Invoice(order.id, 0.0, None, self.message.id)
 
 
+def total_of(customer: str, ids: str) -> Total | None:
+    if customer == "broken":
+        raise ValueError("no total")
+    return None if customer == "c0" else Total(customer, ids)
+
+
+class Totals(palm.MapReduceServer):
+    def map(self, order: Order) -> Iterator[tuple[str, str]]:
+        if order.quantity == POISON:
+            os._exit(1)
+        yield order.customer, f"{order.id},"
+        if order.quantity == RAISES:
+            raise ValueError(f"order {order.id} is unlucky")
+        if order.quantity == ODD:
+            yield [("\ud800", ""), ("c1", 1), ["c2", "list,"], ("c3",)][order.id % 4]
+
+    def join(self, one: str, other: str) -> str:
+        return one + other  # shows the order of the values
+
+    @palm.function(finish=total_of)
+    def finished(self, one: str, other: str) -> str:
+        return one + other
+
+
+class Lists(palm.MapReduceServer):
+    def map(self, order: Order) -> list[tuple[tuple[str, bool], list[int]]]:
+        return [((order.customer, order.id % 2 == 0), [order.id])]
+
+    def join(self, one: list[int], other: list[int]) -> list[int]:
+        return one + other
+
+
 @dataclass
 class Payment:
     id: int
@@ -124,35 +156,3 @@ class Payments(palm.RegisteredServer):
             odd = [(day, Decimal("NaN")), (day, 3), ("2024-01-02", amount), ("soon", amount), (None, amount)]
             return Payment(id, quantity, *odd[id % len(odd)])
         return Payment(id, quantity, day + timedelta(quantity), amount and amount * quantity)
-
-
-def total_of(customer: str, ids: str) -> Total | None:
-    if customer == "broken":
-        raise ValueError("no total")
-    return None if customer == "c0" else Total(customer, ids)
-
-
-class Totals(palm.MapReduceServer):
-    def map(self, order: Order) -> Iterator[tuple[str, str]]:
-        if order.quantity == POISON:
-            os._exit(1)
-        yield order.customer, f"{order.id},"
-        if order.quantity == RAISES:
-            raise ValueError(f"order {order.id} is unlucky")
-        if order.quantity == ODD:
-            yield [("\ud800", ""), ("c1", 1), ["c2", "list,"], ("c3",)][order.id % 4]
-
-    def join(self, one: str, other: str) -> str:
-        return one + other  # shows the order of the values
-
-    @palm.function(finish=total_of)
-    def finished(self, one: str, other: str) -> str:
-        return one + other
-
-
-class Lists(palm.MapReduceServer):
-    def map(self, order: Order) -> list[tuple[tuple[str, bool], list[int]]]:
-        return [((order.customer, order.id % 2 == 0), [order.id])]
-
-    def join(self, one: list[int], other: list[int]) -> list[int]:
-        return one + other
