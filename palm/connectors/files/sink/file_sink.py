@@ -56,6 +56,7 @@ _BINARY_SUFFIX = re.compile(
     r"|pkl|pickle|msgpack|bson|sav|dta|sas7bdat|rds|mat|png|jpe?g|gif|tiff?|webp|wav|mp[34]|tar|tgz|7z|rar|br|snappy)$",
     re.IGNORECASE,
 )
+_MEDIA_SUFFIX = re.compile(r"\.(png|jpe?g|gif|tiff?|webp|wav|mp[34]|pdf)", re.IGNORECASE)
 _SAMPLE_BYTES = 1024
 _START_OF_JSON = re.compile(rb"[\[{][^\x00-\x08]+")
 """Matches the start of an object or an array. A binary file that begins with a bracket soon has a control byte."""
@@ -430,6 +431,8 @@ class FileSink:
 
 
 def _advice_for_suffix(suffix: str) -> str:
+    if _MEDIA_SUFFIX.fullmatch(suffix):  # nobody expects PALM to convert rows to these
+        return f"return a file's bytes, and use a path such as 'out/{{id}}{suffix}' for a file for each result"
     return (
         f"write rows to .csv, .jsonl or .parquet. A path with {{id}} stores each result unchanged, so use it with "
         f"{suffix} only if the function returns the bytes of a whole {suffix} file"
