@@ -246,7 +246,8 @@ def _headline_table(results: Results) -> str:
 
 def _comparison(name: str, figure: dict[str, Any]) -> str:
     """Say how many times as fast or slow PALM is as the best peer. The figure is a rate or a time."""
-    peers = _peers(name, figure)
+    # A benchmark can also measure a variant of PALM, which is not a peer.
+    peers = {system: value for system, value in _peers(name, figure).items() if not system.startswith("PALM")}
     if not peers:
         return ""
     if figure["unit"].endswith("/s"):

@@ -52,7 +52,7 @@ def test_recording_a_figure_keeps_the_others(root) -> None:
     ],
 )
 def test_readme_compares_palm_with_the_best_peer(root, unit, of_palm, expected) -> None:
-    rounds = {"PALM": [of_palm], "Spark": [4.0], "Daft": [2.0]}
+    rounds = {"PALM": [of_palm], "PALM async": [of_palm], "Spark": [4.0], "Daft": [2.0]}
     table.record(among("everyday_rpc", unit, rounds, "Spark", "at most").as_json(), root)
     assert f"| {of_palm:g} {unit} | {expected} |" in (root / table.README).read_text(encoding="utf-8")
 
