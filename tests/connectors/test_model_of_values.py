@@ -112,7 +112,7 @@ IN_CI = [
 
 @dataclass
 class Shape:
-    """Where in a row's cell the value is."""
+    """The position of the tested value within a row's cell."""
 
     hint: Callable[[Any], Any]
     arrow_type: Callable[[Any], Any]

@@ -82,7 +82,7 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
 def test_released_clients_are_refused_before_a_live_generator_runs(
     released: Path, language: str, tmp_path: Path
 ) -> None:
-    """They would keep all its results, and send it again after a failover."""
+    """Released clients would keep all results of a live stream, and resend its message after a failover."""
     command = [*JAVA_COMMAND, "-cp", f"{released}/programs:{released}/library", "Caller"]
     if language == "node":
         command = [require("node"), f"{released}/tests/languages/caller.mjs"]
