@@ -144,6 +144,8 @@ def test_only_call_reports_its_outcome_itself_unless_the_loop_is_busy(
         return threading.get_ident()
 
     async def coroutine(item: object) -> int:
+        # A coroutine that ends in its first step gets a second try, by which time the loop may be free again.
+        await asyncio.sleep(0)
         return function(item)
 
     def done(index: int, thread: int) -> None:
