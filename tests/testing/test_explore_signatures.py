@@ -62,12 +62,10 @@ def test_each_argument_reaches_its_parameter(function):
     assert results[0] == [1, 2, 3]
 
 
-def test_a_wrapper_that_takes_only_keywords_gets_them():
+@pytest.mark.parametrize("parameters", ["", "sim,", "sim, *args,", "other,", "other, *args,", "*, sim,"])
+def test_a_wrapper_without_room_for_a_positional_argument_gets_it_by_name(parameters):
     results = []
-
-    @wraps(lambda number, sim: None)
-    def test(**kwargs):
-        results.append(kwargs["number"])
-
-    briefly(test)(1)
+    wrapper = eval(f"lambda {parameters} **kwargs: results.append(kwargs['number'])", {"results": results})
+    test = wraps(lambda number, other, sim: None)(wrapper)
+    briefly(test)(1, other=2)
     assert results[0] == 1

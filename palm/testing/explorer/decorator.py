@@ -140,7 +140,7 @@ def _wrap_test(
         parameters=[parameter for parameter in signature.parameters.values() if has_sim or parameter.name != "sim"]
     )
     own_session = Session()
-    is_keyword_only = _takes_only_keywords(test)
+    wrapper_signature = inspect.signature(test, follow_wrapped=False)
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -152,8 +152,12 @@ def _wrap_test(
             fresh = {name: fixtures.get(name, value) for name, value in arguments.items()}
             if "sim" in signature.parameters:
                 fresh["sim"] = sim
-            positional = [] if is_keyword_only else _pop_positional(fresh, signature, len(args))
-            result = test(*positional, **fresh)
+            keywords = dict(fresh)
+            positional = _pop_positional(keywords, signature, len(args))
+            if _accepts(wrapper_signature, positional, keywords):
+                result = test(*positional, **keywords)
+            else:  # another decorator's wrapper, such as `wrapper(sim, **kwargs)`, needs even `self` by name
+                result = test(**fresh)
             if inspect.iscoroutine(result):
                 sim.complete(result)
 
@@ -174,10 +178,12 @@ def _arguments_by_name(bound: inspect.BoundArguments) -> dict[str, Any]:
     return named
 
 
-def _takes_only_keywords(test: Test) -> bool:
-    """Whether a test, or the wrapper that another decorator has put around it, has no positional parameters."""
-    parameters = inspect.signature(test, follow_wrapped=False).parameters.values()
-    return all(parameter.kind >= inspect.Parameter.KEYWORD_ONLY for parameter in parameters)
+def _accepts(signature: inspect.Signature, positional: list[Any], keywords: dict[str, Any]) -> bool:
+    try:
+        signature.bind(*positional, **keywords)
+    except TypeError:
+        return False
+    return True
 
 
 def _pop_positional(arguments: dict[str, Any], signature: inspect.Signature, count: int) -> list[Any]:
