@@ -82,3 +82,29 @@ def test_changes_of_an_import_to_another_module_outlast_the_run(is_nested, is_sh
     inner.table["request"] = 2
     state.reset()
     assert inner.table == {"a": 0, "route": 1}
+
+
+@given(st.lists(st.sampled_from(["run", "import", "nested import"]), max_size=6))
+def test_an_import_never_preserves_a_runs_changes_to_shared_objects(authors):
+    state = ProcessGlobals(lambda holder: Sharing(shared={"table", "second", "members"}))
+    module = load()
+    state.watch([module])
+    state.fork("a")
+
+    def change(number, author):
+        if author == "nested import":
+            state.import_for_all(ModuleType("outer"), lambda: change(number, "import"))
+        elif author == "import":
+            state.import_for_all(ModuleType("inner"), lambda: change(number, "run"))
+        else:
+            module.table[number] = 0
+            module.second.append(number)
+            module.members.add(number)
+
+    for number, author in enumerate(authors):
+        change(number, author)
+    state.reset()
+    imported = [number for number, author in enumerate(authors) if author != "run"]
+    imported_first = [number for number in imported if "run" not in authors[:number]]
+    assert list(module.table) == ["a", *imported]
+    assert module.second == sorted(module.members) == imported_first

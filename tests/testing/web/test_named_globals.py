@@ -35,3 +35,10 @@ def test_a_global_that_the_factory_assigns_is_shared_only_if_the_test_names_it(s
     client = sim.serve_web(factory.create_app(), instances=2).client()
     assert [client.get("/").text for _ in range(4)] == ["1", "1", "2", "2"]
     assert factory.outbox == ["/"] * 4
+
+
+@pytest.mark.parametrize("path", ["/attribute", "/item"])
+@explore(budget_s=0.01, faults=["delay"])
+def test_each_process_has_the_objects_that_the_factory_stores_inside_globals(sim, path):
+    client = sim.serve_web(factory.create_app(), instances=2).client()
+    assert [client.get(path).text for _ in range(4)] == ["1", "1", "2", "2"]

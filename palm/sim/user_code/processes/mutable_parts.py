@@ -43,6 +43,10 @@ class Part:
     owner: object = None
     views: tuple[Collection[Any], ...] = ()
 
+    @property
+    def is_mapping(self) -> bool:
+        return len(self.views) == 2  # its keys and its values
+
 
 class Snapshot:
     """The contents of many parts. Comparing them all at once is several times as fast as reading each."""
@@ -105,6 +109,17 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
 
 def is_same(contents: Contents, other: Contents) -> bool:
     return contents is other or (len(contents) == len(other) and all(map(is_, contents, other)))
+
+
+def merged(part: Part, own: Contents, before: Contents, after: Contents) -> Contents:
+    """Return `own` with the change from `before` to `after`. Mappings change key by key, and other parts whole."""
+    if not part.is_mapping:
+        return after
+    result, old, new = (dict(_pairs(contents)) for contents in (own, before, after))
+    for key in old.keys() - new.keys():
+        result.pop(key, None)
+    result.update({key: value for key, value in new.items() if key not in old or old[key] is not value})
+    return (*result.keys(), *result.values())
 
 
 def is_opaque(value: object) -> bool:

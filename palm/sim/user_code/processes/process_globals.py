@@ -40,6 +40,7 @@ from palm.sim.user_code.processes.mutable_parts import (
     is_opaque,
     is_same,
     library_globals,
+    merged,
     namespace,
     parts_of,
 )
@@ -122,14 +123,11 @@ class ProcessGlobals:
         self.switch_to(process)
 
     def new_values(self) -> tuple[list[Any], list[Any]]:
-        """Return the objects assigned to variables since `watch`: first to the shared ones, then to the others."""
-        shared: list[Any] = []
-        private: list[Any] = []
-        for holder, sharing in self._sharings:
-            for name, value in vars(holder).items():
-                if name[-2:] != "__" and id(value) not in self._seen and not self._is_skipped(value):
-                    (shared if name in sharing.shared else private).append(value)
-        return shared, private
+        """Return the objects stored since `watch`: first those in shared variables and objects, then the others."""
+        shared = [vars(holder).get(name) for holder, sharing in self._sharings for name in sharing.shared]
+        shared += [value for part in self._shared_parts for value in part.read()]
+        private = [value for part in self.parts for value in part.read()]
+        return list(filter(self._is_new, shared)), list(filter(self._is_new, private))
 
     def fork(self, process: object) -> None:
         """Give a new process a copy of the test's current state, and switch to it."""
@@ -169,14 +167,15 @@ class ProcessGlobals:
         """Apply the changes of the `with` block to all processes and later runs. Yields a list for the new contents."""
         with self.outside_processes():
             before, added = list(self._save()), list[Any]()
-            shared_before = [(part, part.read()) for part in self._shared_parts]
+            shared_before = {part: part.read() for part in self._shared_parts}
             known = len(self._initial)
             yield added
             self.switch_to(None)
-            # An import may also change shared objects, and the modules that it has imported itself.
-            for part, old in [*shared_before, *self._initial[known:]]:
-                if not is_same(new := part.read(), old):
+            # An import may also change the modules that it has imported itself, and shared objects.
+            for part, old in self._initial[known:]:
+                if part not in shared_before and not is_same(new := part.read(), old):
                     self._initial.append((part, new))
+            self._keep_shared_changes(shared_before, self._initial[:known])
             for index, (old, new) in enumerate(zip(before, self._save(), strict=False)):
                 if new is not old:
                     added += new
@@ -209,6 +208,18 @@ class ProcessGlobals:
             cache.cache_clear()
         self._saved = {None: self._saved[None]}
 
+    def _keep_shared_changes(self, before: dict[Part, Contents], initial: list[tuple[Part, Contents]]) -> None:
+        """Make `reset` keep the changes to shared objects since `before`, but not those that the run made earlier."""
+        changed = [part for part, old in before.items() if not is_same(part.read(), old)]
+        if not changed:
+            return
+        at_start = dict(initial)
+        for part in changed:
+            if is_same(before[part], at_start[part]):
+                self._initial.append((part, part.read()))
+            elif part.is_mapping:  # in a list or a set, `merged` could not tell the two changes apart
+                self._initial.append((part, merged(part, at_start[part], before[part], part.read())))
+
     def _save(self) -> list[Contents]:
         saved = self._saved[self._current]
         is_quiet = self._idle is not None and self._idle.is_current()
@@ -221,6 +232,9 @@ class ProcessGlobals:
             self._active = {index for index, part in enumerate(self.parts) if id(part.owner) in owners}
             self._idle = Snapshot([part for part in self.parts if id(part.owner) not in owners])
         return saved
+
+    def _is_new(self, value: object) -> bool:
+        return not is_opaque(value) and id(value) not in self._seen and not self._is_skipped(value)
 
     def _is_skipped(self, value: object) -> bool:
         return self.serves_web and is_application(value)

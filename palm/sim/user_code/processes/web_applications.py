@@ -19,7 +19,7 @@ from typing import Any
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.references import related_modules
 from palm.sim.user_code.processes.forking import ProcessCache, is_application, is_application_class, is_cache
-from palm.sim.user_code.processes.mutable_parts import Contents, Part, is_opaque, library_globals, parts_of
+from palm.sim.user_code.processes.mutable_parts import Contents, Part, is_opaque, library_globals, merged, parts_of
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class, package_of
 
@@ -81,12 +81,12 @@ class ApplicationState(ProcessGlobals):
             for (state, process), inherited in self._inherited.items():
                 own, current = state._saved[process], latest[state]
                 for index in compress(count(), map(is_not, inherited, current)):
-                    own[index] = _merged(state.parts[index], own[index], inherited[index], current[index])
+                    own[index] = merged(state.parts[index], own[index], inherited[index], current[index])
                 inherited[:] = current[: len(own)]
 
     def _separate_everything(self, app: object) -> None:
         self._unsearched = [app]
-        # The application's factory may have assigned to globals, as in `global cache; cache = {}`.
+        # The application's factory may have stored new objects, as in `global cache; cache = {}` or an `init_app`.
         shared, private = self._modules.new_values()
         self._share(shared)
         self._add_parts(self._search(private))
@@ -200,24 +200,6 @@ def _proxy_caches(holders: list[Any]) -> None:
             for part in parts_of(holder)[0] + parts_of(_attributes(holder))[0]:
                 if any(map(is_cache, contents := part.read())):
                     part.write(tuple(ProcessCache(value) if is_cache(value) else value for value in contents))
-
-
-def _merged(part: Part, own: Contents, before: Contents, after: Contents) -> Contents:
-    """Return `own` with the change from `before` to `after`. Mappings change key by key, and other parts whole."""
-    is_mapping = len(part.views) == 2  # its keys and its values
-    if not is_mapping:
-        return after
-    result, old, new = map(_as_dict, (own, before, after))
-    for key in old.keys() - new.keys():
-        result.pop(key, None)
-    result.update({key: value for key, value in new.items() if key not in old or old[key] is not value})
-    return (*result.keys(), *result.values())
-
-
-def _as_dict(contents: Contents) -> dict[Any, Any]:
-    """Convert the contents of a mapping, which are its keys followed by its values."""
-    size = len(contents) // 2
-    return dict(zip(contents[:size], contents[size:], strict=True))
 
 
 def _packages_of(app: object) -> set[str]:
