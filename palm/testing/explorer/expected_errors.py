@@ -16,7 +16,7 @@ from palm.sim.timeline.model import Execution
 from palm.testing.explorer.injector import Hang, InjectedFault
 from palm.testing.explorer.plan import LONG_FAULTS
 from palm.testing.simulate import Simulation
-from palm.testing.web.errors import ExplainedByFault, has_escaped
+from palm.testing.web.errors import ExplainedByFault, has_escaped, reports_interruption
 
 RECOVERY_NS = 30 * NANOSECONDS
 """The time that the cluster is given to recover after the last injected fault. A timeout that occurs after this
@@ -54,8 +54,7 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
         if isinstance(cause, ExplainedByFault):
             if isinstance(error, ExceptionGroup):  # one task's interrupted request does not excuse the other tasks
                 return all(is_expected_error(member, sim, faults) for member in error.exceptions)
-            # An error after a retry has the first attempt's error as its context, but is not caused by it.
-            return cause is error or cause is error.__cause__ or not cause.is_handled
+            return reports_interruption(error, sim.now)
         if isinstance(cause, _DOCUMENTED):
             return True
         if isinstance(cause, errors.JournalError):

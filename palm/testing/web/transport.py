@@ -8,7 +8,6 @@ Each operation is a generator that yields its waits, so that the blocking and th
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar
@@ -98,8 +97,6 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
     def __init__(self, pool: ProcessPool, request: httpx.Request, raises: bool) -> None:
         if request.url.scheme in ("ws", "wss") or request.headers.get("upgrade", "").lower() == "websocket":
             _refuse_websocket()
-        if isinstance(caught := sys.exception(), ExplainedByFault):
-            caught.is_handled = True
         self._pool = pool
         self._sim = pool.sim
         self._request = request
@@ -148,7 +145,7 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
         if self._exchange.number == 1 or not pool.live_processes():
             yield from _await_start(pool)
         if not pool.live_processes():
-            raise NoProcess(f"{self._exchange.name} was not sent, because no process of {pool.name} is running")
+            self._fail(NoProcess(f"{self._exchange.name} was not sent, because no process of {pool.name} is running"))
         process = pool.take_turn()
         self._connection = Connection(
             self._sim.cluster.world.network, pool.client_machine, process.host, self._exchange
@@ -169,8 +166,13 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
             failure = self._take_failure()
             yield _Wait(self._sim.is_settled, is_polled=True)
             if failure is not None:
-                raise failure
+                self._fail(failure)
         return b""
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        if isinstance(error, ExplainedByFault):
+            error.raised_at = self._sim.now
+        raise error
 
     def _wait_for(self, condition: Callable[[], bool]) -> _Steps[None]:
         yield _Wait(condition, self._timeout_s)

@@ -322,3 +322,60 @@ def test_an_error_raised_from_an_interrupted_request_stays_excused_after_a_clean
     except httpx.HTTPError as error:
         client.delete("/orders")
         raise RuntimeError("could not order") from error
+
+
+async def post_through_sdk(web, chaining):
+    try:
+        return await web.post("/orders")
+    except httpx.HTTPError as error:
+        if chaining == "cause":
+            raise RuntimeError("could not order") from error
+        if chaining == "hidden":
+            raise RuntimeError("could not order") from None
+        if chaining == "context":
+            raise RuntimeError("could not order")  # noqa: B904  # many client libraries omit `from`
+        raise
+
+
+each_chaining = pytest.mark.parametrize("chaining", ["cause", "hidden", "context", "unwrapped"])
+
+
+@each_chaining
+@pytest.mark.parametrize("next_step", ["request", "gather", "sleep"])
+def test_an_error_after_further_work_in_an_except_block_is_not_excused(chaining, next_step):
+    @with_each("kill")
+    async def test(sim):
+        web = sim.serve_web(create_orders_app([])).async_client()
+        try:
+            await post_through_sdk(web, chaining)
+        except (httpx.HTTPError, RuntimeError):
+            if next_step == "request":
+                await web.get("/orders")
+            elif next_step == "gather":
+                await asyncio.gather(web.get("/orders"))
+            else:
+                await asyncio.sleep(1)
+            return {}["missing"]
+
+    with pytest.raises(KeyError, match="missing"):
+        test()
+
+
+@each_chaining
+@with_each("kill")
+async def test_a_client_library_may_wrap_an_interrupted_request(sim, chaining):
+    async with sim.serve_web(create_orders_app([])).async_client() as web:
+        responses = await asyncio.gather(post_through_sdk(web, chaining), post_through_sdk(web, chaining))
+    assert [response.status_code for response in responses] == [200, 200]
+
+
+@pytest.fixture
+def ordered(sim, chaining):
+    web = sim.serve_web(create_orders_app([])).async_client()
+    return sim.complete(post_through_sdk(web, chaining))
+
+
+@each_chaining
+@with_each("kill")
+def test_a_fixture_may_wrap_an_interrupted_request(ordered):
+    assert ordered.json() == {"id": 1}
