@@ -66,6 +66,15 @@ class Feed(RegisteredServer):
             time.sleep(0.1)
         raise ValueError("as asked")
 
+    @palm.function(retries=1, backoff=0.01)
+    def flaky(self, fails_after_s: float) -> Iterator[bytes]:
+        time.sleep(fails_after_s / 2)
+        yield b"try %d" % self.message.tries
+        time.sleep(fails_after_s / 2)
+        if self.message.tries == 1:
+            raise ConnectionError
+        time.sleep(1)
+
 
 @pytest.fixture
 def previews(monkeypatch: pytest.MonkeyPatch) -> list[Yielded]:
@@ -124,6 +133,14 @@ def test_model_of_previews(previews: list[Yielded]) -> None:
                     assert 0.05 <= at - due_at <= 0.05 + 5 * TRANSIT_S, script
                 free_at = max(free_at, due_at) + size / BYTES_PER_S
                 assert at <= free_at + 0.15, script
+
+
+@pytest.mark.parametrize("fails_after_s", [0.001, 0.004, 0.01, 0.03, 0.045])
+def test_a_retry_hides_a_try_that_fails_within_50_ms(fails_after_s: float) -> None:
+    with simulate(Feed, name="feed") as sim:
+        [(result, arrived_at)] = [(result, sim.now) for result in sim.client().stream("feed.flaky", fails_after_s)]
+        assert result == b"try 2"
+        assert sim.now - arrived_at > 0.9
 
 
 def test_results_that_come_every_10_ms_are_not_delayed() -> None:
