@@ -3,7 +3,7 @@
 Each column has ordinary values, which must arrive, and extreme ones, which may fail. A folder usually gets its rows in
 two runs, so that the later ones meet a settled schema, and with it the fast paths.
 
-There is one exception: a `time` field gets only the microseconds of a Parquet column, with a warning.
+There is one exception: a function gets only the microseconds of Parquet's times of day, with a warning.
 """
 
 import json
@@ -25,6 +25,7 @@ from palm.connectors.files.formats import unstorable
 from palm.connectors.files.formats.parquet_cells import has_inexact_times
 from palm.connectors.files.formats.result_tables import lines_of
 from palm.errors import ResultRejected
+from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import typed_value
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
@@ -242,7 +243,7 @@ def check_job(sim, rng, column, *, is_direct, is_folder):
 
     stored = stored_values(root / "out", column, shape)
     given = ordinary | others
-    if column is COLUMNS["time in ns"] and function != "untyped":
+    if column is COLUMNS["time in ns"]:
         given = {id: ticks and ticks - ticks % 1000 for id, ticks in given.items()}
         assert stored.keys() == given.keys()
     assert stored == {id: expected_value(column, given[id]) for id in stored}, function
@@ -271,6 +272,42 @@ class Item:
 class Shop(palm.RegisteredServer):
     def load(self, item: Item) -> Item:
         return item
+
+    def label(self, row: dict) -> dict:
+        return {"id": row["id"], "cell": "NaN" if row["cell"] is None else f"EUR {row['cell']}"}
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize(
+    ("path", "runs"),
+    [("all.parquet", [[1, None]]), ("{id}.parquet", [[None], [1]]), ("{id}.parquet", [[1], [None]])],
+)
+def test_decimal_column_that_is_formatted_as_text_accepts_nan(sim, caplog, is_direct, path, runs):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    (sim.folder / "out").mkdir()
+    source, sink = Files(sim.folder / "in/*", incremental=len(runs) > 1), Files(sim.folder / "out" / path)
+
+    for number, cells in enumerate(runs):
+        write_source(
+            sim.folder / f"in/{number}", COLUMNS["decimal128"], SHAPES["scalar"], dict(enumerate(cells)), False
+        )
+        sim.client().run("job", source, "shop.label", into=sink, direct=is_direct)
+
+    assert sorted(pyarrow.parquet.read_table(sim.folder / "out")["cell"].to_pylist()) == ["EUR 1", "NaN"]
+    assert sum("NaN or infinity in 'cell'" in message for message in caplog.messages) == (None in runs[0])
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_decimal_column_that_is_stored_as_text_accepts_infinity(sim, is_direct):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / "*.csv", incremental=True), Files(sim.folder / "out/{id}.parquet")
+    prices = ["1" * 50, "Infinity"]
+
+    for id, price in enumerate(prices):
+        (sim.folder / f"{id}.csv").write_text(f"id,price\n{id},{price}\n")
+        sim.client().run("job", source, "shop.load", into=sink, direct=is_direct)
+
+    assert sorted(pyarrow.parquet.read_table(sim.folder / "out")["price"].to_pylist()) == prices
 
 
 @pytest.mark.parametrize("is_direct", [False, True])
@@ -304,19 +341,21 @@ def test_zero_with_an_exponent_is_stored(sim, path):
 def test_values_are_not_checked_one_by_one_for_a_match_in_another_column(monkeypatch):
     monkeypatch.setattr(unstorable, "_check_value", lambda *arguments: pytest.fail(f"checked {arguments}"))
     row = b'{"name":"Infinity Pool","price":"0.123456789","opens":"09:00:00.000000000"}\n'
-    unstorable.check_storable(row, {"name": "string", "price": "decimal", "opens": "time64"}, ())
+    unstorable.StorableCheck({"name": "string", "price": "decimal", "opens": "time64"}, JobTypes()).check(row)
 
 
 @pytest.mark.parametrize("name", ["price", "net price", 'the "price"', "Größe"])
 def test_column_with_any_name_is_checked(name):
     lines = b'{"other":1}\n' + json.dumps({name: "NaN"}).encode() + b"\n"
+    stored = pyarrow.schema({name: pyarrow.decimal128(38, 18)})
     with pytest.raises(ResultRejected, match="has NaN"):
-        unstorable.check_storable(lines, {name: "decimal"}, ())
+        unstorable.StorableCheck({name: "decimal"}, JobTypes(), stored).check(lines)
 
 
 @pytest.mark.parametrize("is_direct", [False, True])
 @pytest.mark.parametrize(("shape", "nanoseconds"), [("scalar", 0), ("scalar", 999), ("list", 1), ("struct", 1)])
-def test_time_field_gets_microseconds_and_one_warning_if_digits_are_lost(sim, caplog, is_direct, shape, nanoseconds):
+@pytest.mark.parametrize("function", ["typed", "untyped"])
+def test_times_are_truncated_with_one_warning_if_digits_are_lost(sim, caplog, is_direct, shape, nanoseconds, function):
     column, shape = COLUMNS["time in ns"], SHAPES[shape]
     last_microsecond = 86_400 * 10**9 - 1000
     for id in 1, 2:
@@ -324,7 +363,7 @@ def test_time_field_gets_microseconds_and_one_warning_if_digits_are_lost(sim, ca
     sim.serve(server_for(shape.hint(time)), name="rows", allow_files=[sim.folder])
     source, sink = Files(sim.folder / "in/*"), Files(sim.folder / "out/{id}.parquet")
 
-    sim.client().run("job", source, "rows.typed", into=sink, direct=is_direct)
+    sim.client().run("job", source, f"rows.{function}", into=sink, direct=is_direct)
 
     assert stored_values(sim.folder / "out", column, shape) == {1: last_microsecond, 2: last_microsecond}
     assert sum("nanoseconds in 'cell'" in message for message in caplog.messages) == bool(nanoseconds)
@@ -343,6 +382,17 @@ def test_durations_keep_their_nanoseconds(sim, is_direct, path):
     sim.client().run("job", source, "rows.untyped", into=sink, direct=is_direct)
 
     assert stored_values(sim.folder / "out", column, shape) == values
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_str_field_gets_the_nanoseconds_of_a_time(sim, is_direct):
+    write_source(sim.folder / "in", COLUMNS["time in ns"], SHAPES["scalar"], {1: 1}, is_csv=False)
+    sim.serve(server_for(str), name="rows", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / "in.parquet"), Files(sim.folder / "out.parquet")
+
+    sim.client().run("job", source, "rows.typed", into=sink, direct=is_direct)
+
+    assert pyarrow.parquet.read_table(sim.folder / "out.parquet")["cell"].to_pylist() == ["00:00:00.000000001"]
 
 
 def test_negative_duration_in_pandas_notation_is_a_duration():

@@ -17,6 +17,7 @@ from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.unstorable import StorableCheck
 from palm.connectors.files.formats.writers import encode_lines, write_file
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
@@ -95,6 +96,8 @@ class SinkFiles:
         elif self._is_parquet_folder or self.target.format == "parquet" and has_tables(output.payloads):
             self._add_as_tables(output)
         elif lines := encode_lines(output, self.target.format, self.target.partition_by):  # empty tables have none
+            if self.target.format == "parquet":
+                StorableCheck(output.types, self._types).check(lines)
             self._add_lines(lines, output.types)
         self._index_check.check(output.payloads)
 

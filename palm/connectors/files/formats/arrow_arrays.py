@@ -23,7 +23,7 @@ import pyarrow.compute
 
 from palm.connectors.files.formats.arrow_columns import KIND_OF_CLASS, TYPE_OF_KIND, ArrowField, ArrowType, text_mark_of
 from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, is_printed_float, typed_column, typed_value
-from palm.payloads.column_types import ColumnType
+from palm.payloads.column_types import ColumnType, kind_of, map_members, map_of
 
 Converter = Callable[[Any], Any]
 """Checks a typed value, and returns it in the form that pyarrow takes."""
@@ -52,7 +52,7 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField, *, i
         values = _as_json_texts(values, column_type)
     if text_mark:
         return pyarrow.array(list(map(as_text, values)), pyarrow.string())
-    values = typed_column(values, column_type)
+    values = typed_column(values, _with_stored_text(column_type, field.type))
     try:
         if _needs_no_check(values, field.type):
             with suppress(pyarrow.ArrowInvalid):  # the converter may still find a form that fits, as for 0E+2
@@ -118,6 +118,24 @@ def _as_json_texts(values: list[Any], column_type: ColumnType) -> list[str | Non
     if column_type == "json[text]":
         values = typed_value(values, [column_type])
     return [None if value is None else encode_exactly(value).decode() for value in values]
+
+
+def _with_stored_text(column_type: ColumnType, arrow_type: ArrowType) -> ColumnType:
+    """Return the type with text in place of the decimals and durations that the earlier files have as text.
+
+    A function may have formatted them, and release 0.10.0 took pandas' negative durations for text.
+    """
+    if pyarrow.types.is_string(arrow_type) and kind_of(column_type) in ("decimal", "duration"):
+        return "string"
+    if pyarrow.types.is_list(arrow_type) and isinstance(column_type, list):
+        return [_with_stored_text(column_type[0], arrow_type.value_type)]
+    if pyarrow.types.is_struct(arrow_type) and isinstance(column_type, dict):
+        stored = {member.name: _with_stored_text(column_type.get(member.name), member.type) for member in arrow_type}
+        return column_type | stored
+    if pyarrow.types.is_map(arrow_type) and (members := map_members(column_type)):
+        key_type, item_type = members
+        return map_of(key_type, _with_stored_text(item_type, arrow_type.item_type))
+    return column_type
 
 
 def _needs_no_check(values: list[Any], arrow_type: ArrowType) -> bool:

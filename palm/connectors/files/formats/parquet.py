@@ -143,9 +143,9 @@ class ParquetRows:
                 yield record
 
     def _truncate_times(self, batch: Any) -> Any:
-        """Drop the nanoseconds that the function's `time` fields cannot hold, with a warning.
+        """Drop the nanoseconds of times of day, with a warning, unless the function declares them as `str`.
 
-        Other sources fail such rows, but programs written for 0.10.0 rely on receiving them from Parquet.
+        Programs written for 0.10.0 rely on receiving microseconds from Parquet, also in `dict` rows.
         """
         from palm.connectors.files.formats.arrow_columns import with_microsecond_times  # imports pyarrow
 
@@ -214,12 +214,12 @@ class _Columns:
         self.types: dict[str, ColumnType] = {}
         self._nested: dict[str, ColumnType] = {}
         self.truncated_times: dict[int, str] = {}
-        """The names of the columns in nanoseconds that the function takes as `time`, by their index."""
+        """The names of the columns in nanoseconds that the function does not declare as `str`, by their index."""
         for index, field in enumerate(schema):
             has_maps = "map<" in str(field.type)
             has_nanoseconds = "time64[ns]" in str(field.type)
             hint = (hinted_fields() or {}).get(field.name) if has_maps or has_nanoseconds else None
-            if has_nanoseconds and hint and "time64" in scalars_in(hint.type):
+            if has_nanoseconds and not _takes_times_as_text(hint):
                 self.truncated_times[index] = field.name
             self.types[field.name] = _column_type(field.type, hint.type if hint else None)
             if is_json_text(field):
@@ -279,6 +279,11 @@ def _column_type(arrow_type: Any, hint: ColumnType) -> ColumnType:
     if name.startswith("decimal") and (arrow_type.scale > 18 or arrow_type.precision - arrow_type.scale > 20):
         return f"decimal[{arrow_type.precision}, {arrow_type.scale}]"
     return "int64[unsigned]" if name == "uint64" else _KINDS.get(re.split(r"[\d\[(]", name)[0])
+
+
+def _takes_times_as_text(hint: Field | None) -> bool:
+    scalars = scalars_in(hint.type if hint else None)
+    return "string" in scalars and "time64" not in scalars
 
 
 def _unconvertible_column(row: Any, encode: Callable[[dict[str, Any]], object]) -> str:

@@ -9,20 +9,22 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any, Callable, Container
+from typing import Any, Callable, Container, Iterator
 
 import msgspec
 
 from palm.connectors.files.formats.line_batches import columns_decoder, decode_typed_rows
 from palm.errors import ResultRejected
+from palm.named_jobs.frame_warnings import DECIMALS_AS_TEXT, Finding
+from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import NANOSECONDS, typed_value
 from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars_in
 
-_SEARCHES: list[tuple[set[str], Callable[[bytes], object]]] = [
-    ({"decimal"}, lambda text: b"NaN" in text or b"Infinity" in text),
-    ({"duration"}, re.compile(rb"P\d{9}").search),
-    ({"time64"}, re.compile(rb'\.\d{6}0*+[1-9]\d*+"').search),
-]
+_SEARCHES: dict[str, Callable[[bytes], object]] = {
+    "decimal": lambda text: b"NaN" in text or b"Infinity" in text,
+    "duration": re.compile(rb"P\d{9}").search,
+    "time64": re.compile(rb'\.\d{6}0*+[1-9]\d*+"').search,
+}
 """Kinds of columns, each with a search that matches in JSON with a value that they cannot hold.
 
 Other nanoseconds are kept. A timestamp's column gets the unit of the source's, and a duration's column becomes text,
@@ -36,18 +38,68 @@ _MAX_DURATION = timedelta(microseconds=2**63 - 1)
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
-def check_storable(lines: bytes, types: ColumnType, partition_by: Container[str]) -> None:
-    """Raise ResultRejected if one of these JSON rows has such a value outside the partition columns."""
-    columns = types if isinstance(types, dict) else {"value": types}
-    kinds_by_name = {name: set(map(kind_of, scalars_in(columns[name]))) for name in columns if name not in partition_by}
-    # Searching the text is many times as fast as checking each value.
-    for kinds, may_have_unstorable in _SEARCHES:
-        suspects = {name: columns[name] for name, own_kinds in kinds_by_name.items() if own_kinds & kinds}
-        if not suspects or not may_have_unstorable(lines):
-            continue
-        cells = _only_columns(lines, list(suspects))  # the match may be in a text or a timestamp
-        if may_have_unstorable(cells):
-            _check_columns(cells, suspects)
+class StorableCheck:
+    """Checks the JSON rows of one output. `stored` is the sink's Arrow schema, or None if it has none yet."""
+
+    def __init__(
+        self, types: ColumnType, hints: JobTypes, stored: Any = None, partition_by: Container[str] = ()
+    ) -> None:
+        columns = types if isinstance(types, dict) else {"value": types}
+        self._columns = {name: columns[name] for name in columns if name not in partition_by}
+        self._kinds = {name: _kinds_in(column_type) for name, column_type in self._columns.items()}
+        self._hints = hints
+        self._stored = stored
+
+    def check(self, lines: bytes) -> None:
+        """Raise ResultRejected for the first value that cannot be stored."""
+        for _, error in self.find_all(lines):
+            raise error
+
+    def find_all(self, lines: bytes) -> Iterator[tuple[int, ResultRejected]]:
+        """Yield the index of the line and the error for each cell that cannot be stored."""
+        # Searching the text is many times as fast as checking each value.
+        for kind, may_have_unstorable in _SEARCHES.items():
+            names = [name for name, kinds in self._kinds.items() if kind in kinds]
+            if not names or not may_have_unstorable(lines):
+                continue
+            names = [name for name in names if not self._is_stored_as_text(name, kind)]
+            cells = _only_columns(lines, names)  # the match may be in a text or a timestamp
+            if may_have_unstorable(cells):
+                yield from self._find_in_columns(cells, names, kind)
+
+    def _find_in_columns(self, lines: bytes, names: list[str], kind: str) -> Iterator[tuple[int, ResultRejected]]:
+        columns = {name: self._columns[name] for name in names}
+        for index, row in enumerate(decode_typed_rows(lines, columns)):
+            for name, column_type in columns.items():
+                try:
+                    _check_value(name, row.get(name), column_type)
+                except ResultRejected as error:
+                    if kind == "decimal" and not self._is_surely_decimal(name):
+                        self._hints.frames.report([Finding(DECIMALS_AS_TEXT, "a Parquet sink", name)])
+                    else:
+                        yield index, error
+
+    def _is_stored_as_text(self, name: str, kind: str) -> bool:
+        stored = self._stored_type(name)
+        return "string" in stored and kind not in stored
+
+    def _is_surely_decimal(self, name: str) -> bool:
+        """A column that only inherits its type may have been formatted as text, such as "EUR 1.50" and "NaN"."""
+        if "decimal" in self._stored_type(name):
+            return True
+        if name not in self._hints.hinted_columns():
+            return False
+        declared = self._hints.declared_columns() or self._columns
+        return "decimal" in _kinds_in(declared[name])
+
+    def _stored_type(self, name: str) -> str:
+        if self._stored is None or name not in self._stored.names:
+            return ""
+        return str(self._stored.field(name).type)
+
+
+def _kinds_in(column_type: ColumnType) -> set[str]:
+    return set(map(kind_of, scalars_in(column_type)))
 
 
 def _only_columns(lines: bytes, names: list[str]) -> bytes:
@@ -56,12 +108,6 @@ def _only_columns(lines: bytes, names: list[str]) -> bytes:
         return _encode_lines(columns_decoder(msgspec.Raw, *names)(lines))
     except ValueError:
         return lines
-
-
-def _check_columns(lines: bytes, columns: dict[str, ColumnType]) -> None:
-    for row in decode_typed_rows(lines, columns):
-        for name, column_type in columns.items():
-            _check_value(name, row.get(name), column_type)
 
 
 def _check_value(column: str, value: Any, column_type: ColumnType) -> None:

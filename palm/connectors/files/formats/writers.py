@@ -12,7 +12,6 @@ import msgspec
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.result_tables import has_tables, is_tabular, lines_of, tables_in
-from palm.connectors.files.formats.unstorable import check_storable
 from palm.connectors.files.read_options import Format
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
@@ -49,13 +48,6 @@ def encode_lines(output: Output, format: Format, partition_by: Sequence[str] = (
     if not FORMATS[format].has_types and (foreign := foreign_columns(output.types)):
         columns = {name: (column_type, None) for name, column_type in foreign.items()}
         payloads = [recode_row(payload, columns) for payload in payloads]
-    lines = _join_lines(payloads)
-    if FORMATS[format].has_types:
-        check_storable(lines, output.types, partition_by)
-    return lines
-
-
-def _join_lines(payloads: Sequence[bytes]) -> bytes:
     text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
     if b"\r" in text or b"\n" in text:
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.

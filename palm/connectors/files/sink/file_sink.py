@@ -24,6 +24,7 @@ from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.line_batches import Opener, batches_of_lines
 from palm.connectors.files.formats.parquet import import_pyarrow
 from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.unstorable import StorableCheck
 from palm.connectors.files.formats.writers import encode_lines, write_file
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.sink.folder_layout import file_name_for
@@ -173,6 +174,8 @@ class FileSink:
             lines = encode_lines(output, self.format, self._write_options.partition_by)
             if not lines:  # the results were empty tables
                 return
+            if self.format == "parquet":
+                StorableCheck(output.types, self._job.types or JobTypes()).check(lines)
             self._warn_of_pairs()
             if self._expects_text:
                 self._warn_if_binary(lines)

@@ -7,6 +7,7 @@ has succeeded.
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Callable, NamedTuple
 
@@ -14,8 +15,9 @@ import pyarrow
 
 from palm.connectors.files.formats.arrow_columns import has_part
 from palm.connectors.files.formats.parquet_writer import Batches, folder_tables
-from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.result_tables import has_tables, is_tabular
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended, fit_tables, written_schema
+from palm.connectors.files.formats.unstorable import StorableCheck
 from palm.connectors.files.formats.widened_columns import is_widened, restore_floats, restore_integers
 from palm.connectors.files.formats.writers import encode_lines, tables_of
 from palm.connectors.files.sink.earlier_floats import choose_floats, widened
@@ -88,8 +90,10 @@ def _fit(
     stored: Schema | None,
 ) -> Fitted | None:
     partitions: list[Any] = []
+    partition_by = partitioner.columns if partitioner else ()
     if not has_tables(output.payloads):
-        lines = encode_lines(output, "parquet", partitioner.columns if partitioner else ())
+        lines = encode_lines(output, "parquet")
+        StorableCheck(output.types, types, stored, partition_by).check(lines)
         if partitioner is not None:
             lines, names = partitioner.split_lines(lines, output.types)
             partitions = [encode_partitions(names)]
@@ -100,6 +104,9 @@ def _fit(
             return _widen_rows(fitted, stored, earlier_floats)
         return fitted
 
+    if rows := [payload for payload in output.payloads if not is_tabular(payload)]:
+        lines = encode_lines(replace(output, payloads=rows), "parquet")
+        StorableCheck(output.types, types, stored, partition_by).check(lines)
     if partitioner is None:
         tables = tables_of(output, are_own=are_own)
     else:
