@@ -54,7 +54,10 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
         if isinstance(cause, ExplainedByFault):
             if isinstance(error, ExceptionGroup):  # one task's interrupted request does not excuse the other tasks
                 return all(is_expected_error(member, sim, faults) for member in error.exceptions)
-            return reports_interruption(error, sim.now)
+            if reports_interruption(error, sim.now):
+                return True
+            error.add_note("If this error only wraps the interrupted request's error, use `raise ... from`.")
+            return False
         if isinstance(cause, _DOCUMENTED):
             return True
         if isinstance(cause, errors.JournalError):

@@ -20,7 +20,7 @@ def reports_interruption(error: BaseException, now: float) -> bool:
     Every error in an `except` block has the caught one as its context, even that of a broken retry or of a check of the
     database. Such work takes simulated time, so without `raise ... from`, the clock must not have moved.
     """
-    if isinstance(error, AssertionError):
+    if isinstance(error, AssertionError) or not isinstance(error, Exception):  # the latter is from `pytest.fail`
         return False
     is_deliberate = True
     for cause in causes(error):

@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+from sqlalchemy import StaticPool, create_engine
+
 cache = None
 outbox = None
 outbox_alias = None
@@ -24,3 +26,17 @@ def _handle(environ, start_response):
     outbox_alias.append(environ["PATH_INFO"])
     start_response("200 OK", [])
     return [b"%d" % len(visits)]
+
+
+def create_app_with_database_in_memory():
+    extension.engine = create_engine("sqlite://", poolclass=StaticPool)
+    with extension.engine.begin() as db:
+        db.exec_driver_sql("CREATE TABLE visits (id INTEGER PRIMARY KEY)")
+    return _insert_visit
+
+
+def _insert_visit(environ, start_response):
+    with extension.engine.begin() as db:
+        id = db.exec_driver_sql("INSERT INTO visits DEFAULT VALUES").lastrowid
+    start_response("200 OK", [])
+    return [b"%d" % id]

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from palm.sim.user_code import sandbox
 from palm.testing import WeakTestWarning, explore
+from palm.testing.web.errors import ExplainedByFault, reports_interruption
 from tests.testing.web.applications import bank, create_fastapi, create_flask, current_user, fastapi_app, flask_app
 
 pytestmark = pytest.mark.filterwarnings("ignore::palm.testing.WeakTestWarning")
@@ -357,8 +358,7 @@ def test_an_error_after_further_work_in_an_except_block_is_not_excused(chaining,
                 await asyncio.sleep(1)
             return {}["missing"]
 
-    with pytest.raises(KeyError, match="missing"):
-        test()
+    assert "`raise ... from`" in report_of(test, KeyError)
 
 
 @each_chaining
@@ -379,3 +379,10 @@ def ordered(sim, chaining):
 @with_each("kill")
 def test_a_fixture_may_wrap_an_interrupted_request(ordered):
     assert ordered.json() == {"id": 1}
+
+
+@pytest.mark.parametrize("kind", [RuntimeError, AssertionError, pytest.fail.Exception])
+def test_a_tests_own_verdict_never_counts_as_an_interrupted_request(kind):
+    error = kind("lost")
+    error.__cause__ = ExplainedByFault()
+    assert reports_interruption(error, now=0) == (kind is RuntimeError)

@@ -42,3 +42,9 @@ def test_a_global_that_the_factory_assigns_is_shared_only_if_the_test_names_it(s
 def test_each_process_has_the_objects_that_the_factory_stores_inside_globals(sim, path):
     client = sim.serve_web(factory.create_app(), instances=2).client()
     assert [client.get(path).text for _ in range(4)] == ["1", "1", "2", "2"]
+
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_processes_share_the_database_that_the_factory_creates_in_memory(sim):
+    client = sim.serve_web(factory.create_app_with_database_in_memory(), instances=2).client()
+    assert [client.get("/").text for _ in range(3)] == ["1", "2", "3"]

@@ -18,7 +18,13 @@ from typing import Any
 
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.references import related_modules
-from palm.sim.user_code.processes.forking import ProcessCache, is_application, is_application_class, is_cache
+from palm.sim.user_code.processes.forking import (
+    ProcessCache,
+    engine_class,
+    is_application,
+    is_application_class,
+    is_cache,
+)
 from palm.sim.user_code.processes.mutable_parts import Contents, Part, is_opaque, library_globals, merged, parts_of
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class, package_of
@@ -126,6 +132,9 @@ class ApplicationState(ProcessGlobals):
         self._saved[None] += [part.read() for part in parts]
 
     def _is_skipped(self, value: object) -> bool:
+        # A web process gets its own pool when it connects. A copy of the engine would also copy a database in memory.
+        if type(value) is engine_class():
+            return True
         if self._is_application(value) or self._is_frameworks(value):
             self._unsearched.append(value)
             return True
