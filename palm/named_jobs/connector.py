@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
+from palm.errors import ResultRejected
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
@@ -209,6 +210,7 @@ class JobContext(NamedTuple):
         source: Internal: the job's source, so that a sink can tell whether it ends.
         source_journal: Internal: set only for an incremental source.
         earlier_tokens: Internal: the tokens of the jobs that this one continues, directly or through others.
+        is_repeating: Internal: returns whether an earlier run may have begun the sink's current write.
     """
 
     name: str
@@ -222,6 +224,7 @@ class JobContext(NamedTuple):
     source: Source | None = None
     source_journal: SourceJournal | None = None
     earlier_tokens: frozenset[str] = frozenset()
+    is_repeating: Callable[[], bool] | None = None
 
     @property
     def warnings(self) -> DataWarnings:
@@ -335,3 +338,7 @@ class FileConnector(Connector):
     def _palm_uploads_each_result(self) -> bool:
         """Whether this is an open sink that uploads the results of one write at once, each as its own object."""
         return False
+
+    def _palm_find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
+        """Return the errors of results that `write` rejects before it changes anything, by index. It may miss some."""
+        return {}

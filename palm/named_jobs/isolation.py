@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from itertools import accumulate, chain
-from typing import Any, Callable, NamedTuple, Sequence, TypeVar
+from typing import Any, Callable, Mapping, NamedTuple, Sequence, TypeVar
 
 from palm.errors import JournalError, PalmError, ResultRejected
 from palm.named_jobs.connector import Connector, Output
@@ -73,25 +73,60 @@ def write_isolating_rejections(
     form: StringForm,
     traits: RouteTraits,
     warn: Callable[[str], None],
+    drop_unstorable: Callable[[Output], Sequence[MessageResults]] | None = None,
 ) -> list[Rejection]:
-    """Write the messages' results to a sink, and return the messages that it rejects, with their errors."""
+    """Write the messages' results to a sink, and return the messages that it rejects, with their errors.
+
+    If the sink rejects the whole batch, `drop_unstorable` may fail some messages itself, and returns the others.
+    """
     rejections: list[Rejection] = []
     parts = [_Part(id, messages)]
     while parts:
         part = parts.pop()
+        output = _output_of(part.output_id, part.messages, form, traits)
         try:
-            write(_output_of(part.output_id, part.messages, form, traits))
+            write(output)
         except ResultRejected as error:
             traits.has_set_aside = traits.is_stateful  # before any newer result is written
+            if drop_unstorable is not None:
+                rest = drop_unstorable(output)
+                drop_unstorable = None
+                if not rest:
+                    break
+                if len(rest) < len(messages):
+                    parts.append(_Part(id, rest))
+                    continue
             if len(part.messages) > 1:
                 parts += reversed(_divide(part, error, traits))
                 continue
             [message] = part.messages
-            error.sequence = message.sequence
-            if error.sequence is None:  # no ledger counts such a result
-                warn(f"{error}; to write {message.id} later, use `palm jobs retry`")
-            rejections.append((message, error))
+            rejections.append(_reject(message, error, warn))
     return rejections
+
+
+def split_rejected(
+    messages: Sequence[MessageResults], errors: Mapping[int, ResultRejected], warn: Callable[[str], None]
+) -> tuple[list[Rejection], list[MessageResults]]:
+    """Return the messages that have a result with an error, and the others. `errors` is keyed by a result's index."""
+    rejections: list[Rejection] = []
+    rest = []
+    start = 0
+    for message in messages:
+        stop = start + len(results_of(message.results))
+        own_errors = [errors[index] for index in range(start, stop) if index in errors]
+        if own_errors:
+            rejections.append(_reject(message, own_errors[0], warn))
+        else:
+            rest.append(message)
+        start = stop
+    return rejections, rest
+
+
+def _reject(message: MessageResults, error: ResultRejected, warn: Callable[[str], None]) -> Rejection:
+    error.sequence = message.sequence
+    if error.sequence is None:  # no ledger counts such a result
+        warn(f"{error}; to write {message.id} later, use `palm jobs retry`")
+    return message, error
 
 
 class _Part(NamedTuple):

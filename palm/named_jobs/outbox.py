@@ -11,14 +11,14 @@ import msgspec
 
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink
-from palm.named_jobs.isolation import write_isolating_rejections
+from palm.named_jobs.isolation import split_rejected, write_isolating_rejections
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
-from palm.named_jobs.records import pack_error
+from palm.named_jobs.records import pack, pack_error
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.run_state import RouteTraits
 from palm.named_jobs.table_results import writes_tables_as_rows
@@ -92,9 +92,11 @@ class OutboxWriter:
         self._index = index
         self._key = [job.id, index]
         self._sink = sink
+        self._is_repeating = False
 
     def run(self, context: JobContext) -> None:
         sink = hooks_of(self._sink)
+        context = context._replace(is_repeating=lambda: self._is_repeating)
         self._journal.retry(partial(sink.open, context), START_RETRY_S)
         with closing(sink):
             self._threads.mark_opened()
@@ -108,7 +110,9 @@ class OutboxWriter:
     def _write_all(self, linger_s: float) -> None:
         outbox_bytes = self._outbox_bytes
         index = self._index
+        self._is_repeating = True
         written_commit = self._write(0, self._journal.transact(self._load_seal, read_only=True))
+        self._is_repeating = False
         while True:
             self._threads.wait(lambda: outbox_bytes[index] or self._threads.is_draining)
             if not outbox_bytes[index]:
@@ -131,6 +135,7 @@ class OutboxWriter:
                 StringForm(rows[-1][0]),
                 self._traits,
                 self._threads.warn,
+                partial(self._drop_unstorable, last_commit, messages),
             )
             size_bytes = sum(len(data) for _, data in rows)
             self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, size_bytes, rejected)))
@@ -143,7 +148,46 @@ class OutboxWriter:
         try:
             self._journal.retry(partial(self._sink.write, output))
         except ResultRejected as error:
-            raise ResultRejected(f"{description_of(self._sink)} rejected a result: {error}") from error
+            raise self._with_sink_name(error) from error
+
+    def _with_sink_name(self, error: ResultRejected) -> ResultRejected:
+        return ResultRejected(f"{description_of(self._sink)} rejected a result: {error}")
+
+    def _drop_unstorable(
+        self, last_commit: int, messages: list[MessageResults], output: Output
+    ) -> list[MessageResults]:
+        """Fail all messages that a file sink is known to reject, and return the rest. Halving would give many files.
+
+        They leave the outbox before the rest is written, so that every release repeats that write without them.
+        """
+        if not isinstance(self._sink, FileConnector):
+            return messages
+        if self._is_repeating:  # halves may have been written, and their ids must keep meaning the same messages
+            return messages
+        found = self._journal.retry(partial(self._sink._palm_find_unstorable, output))
+        if not found:
+            return messages
+        errors = {index: self._with_sink_name(error) for index, error in found.items()}
+        rejections, rest = split_rejected(messages, errors, self._threads.warn)
+        self._outcome_queue.record(Progress(write=partial(self._keep_only, last_commit, rest, output.form, rejections)))
+        self._outcome_queue.flush()
+        return rest
+
+    def _keep_only(
+        self,
+        last_commit: int,
+        rest: list[MessageResults],
+        form: StringForm,
+        rejections: list[Rejection],
+        tx: Transaction,
+    ) -> None:
+        query = "SELECT min(lowest) FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?"
+        [(lowest,)] = tx.execute(query, [*self._key, last_commit])
+        data = pack(rest)
+        self._remove(last_commit, len(data), rejections, tx)
+        if rest:
+            row = [*self._key, last_commit, lowest, form.value, data]
+            tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
 
     def _load_seal(self, tx: Transaction) -> int:
         rows = tx.execute("SELECT sealed FROM palm_sinks WHERE job = ? AND sink = ?", self._key)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from random import Random
-from typing import Any, Callable
+from typing import Any, Callable, Iterator
 from uuid import UUID
 
 import pyarrow.parquet
@@ -273,6 +273,10 @@ class Shop(palm.RegisteredServer):
     def load(self, item: Item) -> Item:
         return item
 
+    def with_gifts(self, item: Item) -> Iterator[Item]:
+        yield from [Item(item.id, Decimal())] * (item.id % 3)
+        yield item
+
     def label(self, row: dict) -> dict:
         return {"id": row["id"], "cell": "NaN" if row["cell"] is None else f"EUR {row['cell']}"}
 
@@ -336,6 +340,24 @@ def test_zero_with_an_exponent_is_stored(sim, path):
     sim.client().run("load", Files(sim.folder / "in.csv"), "shop.load", into=Files(sim.folder / "out" / path))
 
     assert sorted(pyarrow.parquet.read_table(sim.folder / "out")["price"].to_pylist()) == [0, 0, Decimal("9.50")]
+
+
+@random_examples(4)
+def test_unstorable_messages_fail_whole_and_the_rest_share_a_file(seed):
+    rng = Random(seed)
+    bad = set(rng.sample(range(60), rng.choice([1, 6, 30, 60])))
+    with Simulation(seed=seed) as sim:
+        sim.serve(Shop, name="shop")
+        items = [Item(id, rng.choice(NOT_FINITE if id in bad else PRICES)) for id in range(60)]
+        source = sim.folder / "in.csv"
+        source.write_text("id,price\n" + "".join(f"{item.id},{item.price}\n" for item in items))
+
+        run = sim.client().run("job", Files(source), "shop.with_gifts", into=Files(sim.folder / "{id}.parquet"))
+
+        files = [sorted(pyarrow.parquet.read_table(path)["id"].to_pylist()) for path in sim.folder.glob("*.parquet")]
+        expected = [id for id in range(60) if id not in bad for _ in range(id % 3 + 1)]
+        assert files == ([expected] if expected else [])
+        assert (run.ledger.delivered, run.ledger.failed) == (60 - len(bad), len(bad))
 
 
 def test_values_are_not_checked_one_by_one_for_a_match_in_another_column(monkeypatch):

@@ -18,7 +18,7 @@ from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.incremental_source import IncrementalSource
 from palm.connectors.files.storage.locations import FileInfo, Location, absolute_url, error_text, without_secrets
 from palm.connectors.files.write_options import WriteOptions
-from palm.errors import BadRequest, ConnectorError
+from palm.errors import BadRequest, ConnectorError, ResultRejected
 from palm.named_jobs.azure_containers import container_in, without_container
 from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink, SourceJournal
 from palm.named_jobs.job_types import JobTypes
@@ -265,6 +265,12 @@ class Files(FileConnector):
         """Internal: write a batch of results to a file."""
         assert self._sink is not None, "open() must be called first"
         self._sink.write(output)
+
+    def _palm_find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
+        if type(self).write is not Files.write:  # a subclass may change the results, or have written them elsewhere
+            return {}
+        assert self._sink is not None, "open() must be called first"
+        return self._sink.find_unstorable(output)
 
     def finish(self) -> None:
         """Internal: complete the output file, and remove the temporary files."""

@@ -14,7 +14,7 @@ import re
 import zlib
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Callable, Iterator, Sequence
 from urllib.parse import quote
 
@@ -31,12 +31,14 @@ from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
 from palm.connectors.files.sink.merge_progress import MergeProgress
 from palm.connectors.files.sink.record_folder import Attempt, RecordFolder
+from palm.connectors.files.sink.repeated_output import RepeatedOutput
+from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.sink.source_end import never_ends
 from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text, is_chained, split_compression
-from palm.connectors.files.storage.many_files import find_missing, real_paths, remove_directory, rename_all
+from palm.connectors.files.storage.many_files import find_missing, real_paths, remove_all, remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
-from palm.errors import BadRequest, ConnectorError, PalmError
+from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
@@ -156,8 +158,47 @@ class FileSink:
             )
 
     def write(self, output: Output) -> None:
-        self._write_output(output)
+        is_repeating = self._job.is_repeating is not None and self._job.is_repeating()
+        if is_repeating and self.format == "parquet":
+            self._write_again(output)
+        else:
+            self._write_output(output)
         self._index_check.check(output.payloads)
+
+    def find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
+        """Return the errors of `StorableCheck`, by the index of their result."""
+        if self.format != "parquet" or has_tables(output.payloads):
+            return {}
+        try:
+            lines = encode_lines(output, self.format)
+        except ResultRejected:  # halving finds the result that is not JSON
+            return {}
+        with self._translate_errors():
+            stored = self._folder.schema().load() if self._folder else None
+            check = StorableCheck(output.types, self._job.types or JobTypes(), stored, self._write_options.partition_by)
+            return dict(check.find_all(lines))
+
+    def _write_again(self, output: Output) -> None:
+        with self._translate_errors():
+            repeated = self._repeated_output
+            try:
+                self._write_output(output)
+            except ResultRejected:
+                repeated.on_rejected(output.id)
+                raise
+            repeated.on_written(output.id)
+
+    @cached_property
+    def _repeated_output(self) -> RepeatedOutput:
+        if self._folder is not None:
+            return RepeatedOutput(self._folder.list_output_ids(), self._folder.remove_files)
+        parts = [name for name in self._location.names_in(self.scratch) if name.endswith(".part")]
+        ids = {f"{self.scratch}/{name}": name.removesuffix(".part") for name in parts}
+        return RepeatedOutput(ids, self._remove_parts)
+
+    def _remove_parts(self, names: list[str]) -> None:
+        SinkState(self._job, self._location.key).check_owner()  # a new owner may have written them again
+        remove_all(self._location, names)
 
     def _write_output(self, output: Output) -> None:
         with self._translate_errors():

@@ -64,6 +64,11 @@ class FolderLayout:
         match = self._shape.fullmatch(name)
         return match["token"] if match else None
 
+    def output_id_of(self, name: str) -> str | None:
+        """Return the id of the output that a file holds, or None unless the name has this sink's shape."""
+        match = self._shape.fullmatch(name)
+        return match["id"].removeprefix(f"{match['token']}-") if match else None
+
     def partition_of(self, name: str) -> str:
         """Return the partition of a name from `name_for`."""
         return "".join(f"{folder}/" for folder in name.split("/")[-1 - len(self._columns) : -1])

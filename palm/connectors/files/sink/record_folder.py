@@ -28,7 +28,7 @@ from palm.connectors.files.sink.source_end import surely_ends
 from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.first_readable import AllArchived, read_first
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
-from palm.connectors.files.storage.many_files import remove_directory, rename_all
+from palm.connectors.files.storage.many_files import remove_all, remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
 from palm.named_jobs.connector import JobContext, Output
 from palm.named_jobs.incremental import is_incremental
@@ -177,6 +177,19 @@ class RecordFolder:
             self._replacement.stage({staged[name]: final for name, final in finals.items()})
         else:
             self._replacement.stage(finals)
+
+    def list_output_ids(self) -> dict[str, str]:
+        """Return the id of each file's output, by its final name. With `replace`, only staged files count."""
+        names = self._replacement.staged_files().values() if self._replacement else self._published_files()
+        return {name: id for name in names if (id := self._layout.output_id_of(name))}
+
+    def remove_files(self, names: list[str]) -> None:
+        """Take files of `list_output_ids` out of the job's output."""
+        if self._replacement is not None:
+            self._replacement.unstage(names)
+            return
+        self._state.check_owner()  # a new owner may have written them again
+        remove_all(self._location, names)
 
     def _note_partitions(self, partitions: Sequence[str]) -> None:
         if self._backfills is not None:

@@ -60,6 +60,10 @@ class Replacement:
         """Record complete files in the hidden directory, each with the name under which it will be published."""
         self._state.add_staged(files)
 
+    def unstage(self, finals: Iterable[str]) -> None:
+        """Keep staged files from being published. They are deleted with the hidden directory."""
+        self._state.remove_staged(finals)
+
     def staged_files(self) -> dict[str, str]:
         """Return the final name of each staged file, by its hidden name."""
         return self._state.load_staged()

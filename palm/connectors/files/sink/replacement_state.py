@@ -49,6 +49,9 @@ class ReplacementState:
     def add_staged(self, staged: Mapping[str, str]) -> None:
         self._state.save({_staged_key(final): _pack([hidden, final]) for hidden, final in staged.items()})
 
+    def remove_staged(self, finals: Iterable[str]) -> None:
+        self._state.save({_staged_key(final): None for final in finals})
+
     def load_plan(self) -> list[str] | None:
         """Return the old files to delete, or None unless a replacement is under way."""
         return self._load_names(PLAN_KEY)
