@@ -28,6 +28,9 @@ class WebSimulation(Protocol):
     excuses_request: Callable[[Execution], bool]
 
     @property
+    def now(self) -> float: ...
+
+    @property
     def web_libraries(self) -> Libraries: ...
 
     @property
