@@ -1,4 +1,4 @@
-"""The warnings that a job's data frames differ from those of pandas, or that a column loses digits or its type.
+"""The warnings that a job's data frames differ from those of pandas, or that its times of day lose nanoseconds.
 
 Sources and sinks report a `Finding` for each column. In a direct job they run in the workers, which cannot know what
 the job has logged, so their answers carry the findings to the client. Only the client turns findings into text.
@@ -23,7 +23,6 @@ UNREAD_INDEX = "unread index"
 UNRETURNED_INDEX = "unreturned index"
 UNNAMED_INDEX = "unnamed index"
 TRUNCATED_TIMES = "truncated times"
-DECIMALS_AS_TEXT = "decimals as text"
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -126,13 +125,6 @@ def _truncated_times(findings: Sequence[Finding]) -> str:
     )
 
 
-def _decimals_as_text(findings: Sequence[Finding]) -> str:
-    return (
-        f"gets NaN or infinity in {_names(findings)}, which makes a new column text: to store decimals, replace these "
-        "values with None, or declare the field as Decimal in the function's return hint so that their rows fail"
-    )
-
-
 _TEXTS: dict[str, Callable[[Sequence[Finding]], str]] = {
     NUMBERS_AS_TEXT: _numbers_as_text,
     MISSING_INTEGERS: _missing_integers,
@@ -140,7 +132,6 @@ _TEXTS: dict[str, Callable[[Sequence[Finding]], str]] = {
     UNRETURNED_INDEX: _unreturned_index,
     UNNAMED_INDEX: _unnamed_index,
     TRUNCATED_TIMES: _truncated_times,
-    DECIMALS_AS_TEXT: _decimals_as_text,
 }
 
 

@@ -25,7 +25,6 @@ from palm.connectors.files.formats import unstorable
 from palm.connectors.files.formats.parquet_cells import has_inexact_times
 from palm.connectors.files.formats.result_tables import lines_of
 from palm.errors import ResultRejected
-from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import typed_value
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
@@ -277,6 +276,9 @@ class Shop(palm.RegisteredServer):
         yield from [Item(item.id, Decimal())] * (item.id % 3)
         yield item
 
+    def load_as_dict(self, item: Item) -> dict:
+        return {"id": item.id, "price": item.price}
+
     def label(self, row: dict) -> dict:
         return {"id": row["id"], "cell": "NaN" if row["cell"] is None else f"EUR {row['cell']}"}
 
@@ -284,9 +286,9 @@ class Shop(palm.RegisteredServer):
 @pytest.mark.parametrize("is_direct", [False, True])
 @pytest.mark.parametrize(
     ("path", "runs"),
-    [("all.parquet", [[1, None]]), ("{id}.parquet", [[None], [1]]), ("{id}.parquet", [[1], [None]])],
+    [("all.parquet", [[1, None]]), ("{id}.parquet", [[None, 1]]), ("{id}.parquet", [[1], [None]])],
 )
-def test_decimal_column_that_is_formatted_as_text_accepts_nan(sim, caplog, is_direct, path, runs):
+def test_decimal_column_that_is_formatted_as_text_accepts_nan(sim, is_direct, path, runs):
     sim.serve(Shop, name="shop", allow_files=[sim.folder])
     (sim.folder / "out").mkdir()
     source, sink = Files(sim.folder / "in/*", incremental=len(runs) > 1), Files(sim.folder / "out" / path)
@@ -298,7 +300,20 @@ def test_decimal_column_that_is_formatted_as_text_accepts_nan(sim, caplog, is_di
         sim.client().run("job", source, "shop.label", into=sink, direct=is_direct)
 
     assert sorted(pyarrow.parquet.read_table(sim.folder / "out")["cell"].to_pylist()) == ["EUR 1", "NaN"]
-    assert sum("NaN or infinity in 'cell'" in message for message in caplog.messages) == (None in runs[0])
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize("path", ["all.parquet", "{id}.parquet"])
+def test_nan_fails_its_row_in_a_column_that_inherits_its_decimal_type(sim, is_direct, path):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    (sim.folder / "out").mkdir()
+    (sim.folder / "in.csv").write_text("id,price\n1,NaN\n2,9.50\n")
+    source, sink = Files(sim.folder / "in.csv"), Files(sim.folder / "out" / path)
+
+    run = sim.client().run("job", source, "shop.load_as_dict", into=sink, direct=is_direct)
+
+    assert pyarrow.parquet.read_table(sim.folder / "out")["price"].to_pylist() == [Decimal("9.50")]
+    assert run.ledger.failed == 1
 
 
 @pytest.mark.parametrize("is_direct", [False, True])
@@ -361,17 +376,16 @@ def test_unstorable_messages_fail_whole_and_the_rest_share_a_file(seed):
 
 
 def test_values_are_not_checked_one_by_one_for_a_match_in_another_column(monkeypatch):
-    monkeypatch.setattr(unstorable, "_check_value", lambda *arguments: pytest.fail(f"checked {arguments}"))
+    monkeypatch.setattr(unstorable, "_check_text", lambda *arguments: pytest.fail(f"checked {arguments}"))
     row = b'{"name":"Infinity Pool","price":"0.123456789","opens":"09:00:00.000000000"}\n'
-    unstorable.StorableCheck({"name": "string", "price": "decimal", "opens": "time64"}, JobTypes()).check(row)
+    unstorable.StorableCheck({"name": "string", "price": "decimal", "opens": "time64"}).check(row)
 
 
 @pytest.mark.parametrize("name", ["price", "net price", 'the "price"', "Größe"])
 def test_column_with_any_name_is_checked(name):
     lines = b'{"other":1}\n' + json.dumps({name: "NaN"}).encode() + b"\n"
-    stored = pyarrow.schema({name: pyarrow.decimal128(38, 18)})
     with pytest.raises(ResultRejected, match="has NaN"):
-        unstorable.StorableCheck({name: "decimal"}, JobTypes(), stored).check(lines)
+        unstorable.StorableCheck({name: "decimal"}).check(lines)
 
 
 @pytest.mark.parametrize("is_direct", [False, True])

@@ -97,7 +97,7 @@ class SinkFiles:
             self._add_as_tables(output)
         elif lines := encode_lines(output, self.target.format, self.target.partition_by):  # empty tables have none
             if self.target.format == "parquet":
-                StorableCheck(output.types, self._types).check(lines)
+                StorableCheck(output.types).check(lines)
             self._add_lines(lines, output.types)
         self._index_check.check(output.payloads)
 

@@ -15,8 +15,6 @@ import msgspec
 
 from palm.connectors.files.formats.line_batches import columns_decoder, decode_typed_rows
 from palm.errors import ResultRejected
-from palm.named_jobs.frame_warnings import DECIMALS_AS_TEXT, Finding
-from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import NANOSECONDS, typed_value
 from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars_in
 
@@ -41,13 +39,10 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 class StorableCheck:
     """Checks the JSON rows of one output. `stored` is the sink's Arrow schema, or None if it has none yet."""
 
-    def __init__(
-        self, types: ColumnType, hints: JobTypes, stored: Any = None, partition_by: Container[str] = ()
-    ) -> None:
+    def __init__(self, types: ColumnType, stored: Any = None, partition_by: Container[str] = ()) -> None:
         columns = types if isinstance(types, dict) else {"value": types}
         self._columns = {name: columns[name] for name in columns if name not in partition_by}
         self._kinds = {name: _kinds_in(column_type) for name, column_type in self._columns.items()}
-        self._hints = hints
         self._stored = stored
 
     def check(self, lines: bytes) -> None:
@@ -65,37 +60,27 @@ class StorableCheck:
             names = [name for name in names if not self._is_stored_as_text(name, kind)]
             cells = _only_columns(lines, names)  # the match may be in a text or a timestamp
             if may_have_unstorable(cells):
-                yield from self._find_in_columns(cells, names, kind)
+                yield from self._find_in_columns(cells, names)
 
-    def _find_in_columns(self, lines: bytes, names: list[str], kind: str) -> Iterator[tuple[int, ResultRejected]]:
+    def _find_in_columns(self, lines: bytes, names: list[str]) -> Iterator[tuple[int, ResultRejected]]:
         columns = {name: self._columns[name] for name in names}
-        for index, row in enumerate(decode_typed_rows(lines, columns)):
-            for name, column_type in columns.items():
+        rows = decode_typed_rows(lines, columns)
+        for name, column_type in columns.items():
+            cells = [row.get(name) for row in rows]
+            if _has_formatted_decimals(cells, column_type):
+                continue
+            for index, cell in enumerate(cells):
                 try:
-                    _check_value(name, row.get(name), column_type)
+                    for text, text_type in _texts_in(cell, column_type):
+                        _check_text(name, text, text_type)
                 except ResultRejected as error:
-                    if kind == "decimal" and not self._is_surely_decimal(name):
-                        self._hints.frames.report([Finding(DECIMALS_AS_TEXT, "a Parquet sink", name)])
-                    else:
-                        yield index, error
+                    yield index, error
 
     def _is_stored_as_text(self, name: str, kind: str) -> bool:
-        stored = self._stored_type(name)
-        return "string" in stored and kind not in stored
-
-    def _is_surely_decimal(self, name: str) -> bool:
-        """A column that only inherits its type may have been formatted as text, such as "EUR 1.50" and "NaN"."""
-        if "decimal" in self._stored_type(name):
-            return True
-        if name not in self._hints.hinted_columns():
-            return False
-        declared = self._hints.declared_columns() or self._columns
-        return "decimal" in _kinds_in(declared[name])
-
-    def _stored_type(self, name: str) -> str:
         if self._stored is None or name not in self._stored.names:
-            return ""
-        return str(self._stored.field(name).type)
+            return False
+        stored = str(self._stored.field(name).type)
+        return "string" in stored and kind not in stored
 
 
 def _kinds_in(column_type: ColumnType) -> set[str]:
@@ -110,15 +95,24 @@ def _only_columns(lines: bytes, names: list[str]) -> bytes:
         return lines
 
 
-def _check_value(column: str, value: Any, column_type: ColumnType) -> None:
+def _has_formatted_decimals(cells: list[Any], column_type: ColumnType) -> bool:
+    """Whether a column that inherits a decimal type has text such as "EUR 1.50". It is then text even without NaN."""
+    for text, text_type in _texts_in(cells, [column_type]):
+        if kind_of(text_type) == "decimal" and isinstance(typed_value(text, text_type), str):
+            return True
+    return False
+
+
+def _texts_in(value: Any, column_type: ColumnType) -> Iterator[tuple[str, ColumnType]]:
+    """Yield the strings in a JSON value, at any depth, each with its type."""
     if isinstance(value, str):
-        _check_text(column, value, column_type)
+        yield value, column_type
     elif isinstance(value, list):
         for item in value:
-            _check_value(column, item, _item_type(column_type))
+            yield from _texts_in(item, _item_type(column_type))
     elif isinstance(value, dict):
         for key, item in value.items():
-            _check_value(column, item, _member_type(column_type, key))
+            yield from _texts_in(item, _member_type(column_type, key))
 
 
 def _check_text(column: str, text: str, column_type: ColumnType) -> None:

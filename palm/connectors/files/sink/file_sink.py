@@ -175,7 +175,7 @@ class FileSink:
             return {}
         with self._translate_errors():
             stored = self._folder.schema().load() if self._folder else None
-            check = StorableCheck(output.types, self._job.types or JobTypes(), stored, self._write_options.partition_by)
+            check = StorableCheck(output.types, stored, self._write_options.partition_by)
             return dict(check.find_all(lines))
 
     def _write_again(self, output: Output) -> None:
@@ -216,7 +216,7 @@ class FileSink:
             if not lines:  # the results were empty tables
                 return
             if self.format == "parquet":
-                StorableCheck(output.types, self._job.types or JobTypes()).check(lines)
+                StorableCheck(output.types).check(lines)
             self._warn_of_pairs()
             if self._expects_text:
                 self._warn_if_binary(lines)

@@ -93,7 +93,7 @@ def _fit(
     partition_by = partitioner.columns if partitioner else ()
     if not has_tables(output.payloads):
         lines = encode_lines(output, "parquet")
-        StorableCheck(output.types, types, stored, partition_by).check(lines)
+        StorableCheck(output.types, stored, partition_by).check(lines)
         if partitioner is not None:
             lines, names = partitioner.split_lines(lines, output.types)
             partitions = [encode_partitions(names)]
@@ -106,7 +106,7 @@ def _fit(
 
     if rows := [payload for payload in output.payloads if not is_tabular(payload)]:
         lines = encode_lines(replace(output, payloads=rows), "parquet")
-        StorableCheck(output.types, types, stored, partition_by).check(lines)
+        StorableCheck(output.types, stored, partition_by).check(lines)
     if partitioner is None:
         tables = tables_of(output, are_own=are_own)
     else:
