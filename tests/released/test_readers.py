@@ -175,3 +175,11 @@ def test_usual_parquet_rows_are_not_encoded_one_by_one(monkeypatch):
     reader = read_files.open_reader(as_parquet(columns, [str(column.type) for column in columns]), {}, {})
 
     assert list(map(type, reader.read(10, 1 << 20).records)) == [bytes, bytes]
+
+
+@pytest.mark.parametrize("zone", [None, "UTC", "Europe/London", "-03:30"])
+def test_the_time_that_pandas_takes_for_nat_does_not_fail_its_row(zone):
+    column = pa.array([-(2**63)], pa.timestamp("ns", zone))
+    reader = read_files.open_reader(as_parquet([column], ["at"]), {}, {})
+
+    assert list(reader.read(10, 1 << 20).records) == [b'{"at":"NaT"}']

@@ -112,7 +112,9 @@ def _exact_cell(scalar: Any) -> Any:
 
 def _with_writable_offset(moment: Any) -> Any:
     """msgspec rounds the offset of a `datetime`, and keeps its clock time. pandas' class writes its own text."""
-    if moment is not None and moment.utcoffset().seconds % 60 and not hasattr(moment, "nanosecond"):
+    if moment is None or hasattr(moment, "nanosecond"):  # first, because `utcoffset` raises for pandas' NaT
+        return moment
+    if moment.utcoffset().seconds % 60:
         return moment.astimezone(UTC)
     return moment
 
