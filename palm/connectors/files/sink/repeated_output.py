@@ -9,12 +9,15 @@ from __future__ import annotations
 import re
 from typing import Callable, Mapping
 
+_COMMIT_ID = re.compile(r"[0-9]{12}[ab]*$")
+"""Matches the ids that the outbox gives. Among the ids of a user's sink, "2a" is not a half of "2"."""
+
 
 class RepeatedOutput:
     """The files that a sink had before it repeated a write. `ids` has the id of each file's output, by its name."""
 
     def __init__(self, ids: Mapping[str, str], remove: Callable[[list[str]], None]) -> None:
-        self._ids = dict(ids)
+        self._ids = {name: id for name, id in ids.items() if _COMMIT_ID.search(id)}
         self._remove = remove
 
     def on_rejected(self, id: str) -> None:
