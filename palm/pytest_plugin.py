@@ -16,6 +16,7 @@ import re
 import shlex
 import sys
 from contextlib import AbstractContextManager, nullcontext
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterable, Iterator
 
@@ -222,6 +223,9 @@ def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
+    # In every phase, because the fixture `sim` ends its simulation during teardown.
+    if (module := sys.modules.get("palm.testing.notes")) and (notes := module.take_notes()):
+        vars(report)["palm_notes"] = notes
     if call.when != "call":
         return report
     item.stash[_FAILED] = report.failed
@@ -257,8 +261,8 @@ def _pop_latest() -> Recording | None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Print the fault coverage of each `@explore` test. For a test without `@explore`, print each warning that occurred
-    in all of the test's runs, whatever the seed.
+    """Print the fault coverage of each `@explore` test, and the notes of all tests. For a test without `@explore`,
+    print each warning that occurred in all of the test's runs, whatever the seed.
     """
     lines, warnings = [], dict[str, list[str]]()
     for report in [*terminalreporter.stats.get("passed", []), *terminalreporter.stats.get("failed", [])]:
@@ -272,10 +276,22 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     weak = [f"warning: {test} proved little: {'; '.join(reasons)}" for test, reasons in warnings.items() if reasons]
     if len(weak) > MAX_WARNINGS_SHOWN and terminalreporter.verbosity < 1:
         weak[MAX_WARNINGS_SHOWN:] = [f"({len(weak) - MAX_WARNINGS_SHOWN} more warnings are shown with -v)"]
-    if lines or weak:
+    lines += [*weak, *_note_lines(chain.from_iterable(terminalreporter.stats.values()))]
+    if lines:
         terminalreporter.write_sep("=", "palm")
-        for line in [*lines, *weak]:
+        for line in lines:
             terminalreporter.write_line(line)
+
+
+def _note_lines(reports: Iterable[Any]) -> Iterator[str]:
+    """Yield each distinct note once. They are sorted, because pytest-xdist delivers reports in any order."""
+    tests_by_note: dict[str, set[str]] = {}
+    for report in reports:
+        for note in getattr(report, "palm_notes", ()):
+            tests_by_note.setdefault(note, set()).add(report.nodeid)
+    for note, tests in sorted(tests_by_note.items()):
+        others = f" and {len(tests) - 1} more" if len(tests) > 1 else ""
+        yield f"note: {note} ({min(tests)}{others})"
 
 
 # -- scenario files ---------------------------------------------------------------------------------------------------
