@@ -13,8 +13,8 @@ from pathlib import Path
 
 from bench.processes import REPOSITORY
 
-COMMIT = "4063a9e8"
-"""Release 0.10.0."""
+COMMIT = "05a6e51a"
+"""Release 0.11.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

@@ -33,7 +33,9 @@ def report_of(folder: Path, monkeypatch: pytest.MonkeyPatch, released: str = "")
     return json.loads(re.sub(r"instance [\w-]+", "instance", (folder / "report.json").read_text()))
 
 
-@pytest.mark.parametrize("release", [RELEASES[8], pytest.param(RELEASES[9], marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "release", [RELEASES[8], *(pytest.param(later, marks=pytest.mark.long) for later in RELEASES[9:])]
+)
 @pytest.mark.parametrize("seed", seeds(6))
 def test_generated_jobs_end_as_in_the_release(released, seed, tmp_path, monkeypatch):
     """The rows, column types, errors and ledgers are equal, and so are the calls of functions and validators."""

@@ -17,8 +17,6 @@ from tests.support.cluster import cluster
 
 __all__ = ["released"]  # a fixture
 
-pytestmark = pytest.mark.parametrize("release", RELEASES[9:10])
-
 WAIT_S = 120
 WRAPPING = f"{2**128 + 10}E-19"
 FOLDER = {"path": "{id}.parquet"}
@@ -81,6 +79,7 @@ def interrupt_and_continue(run: Run, root: Path, cases: list[tuple[dict, str]], 
     return jobs
 
 
+@pytest.mark.parametrize("release", RELEASES[9:])
 def test_interrupted_write_leaves_each_row_once_after_an_upgrade(run: Run, tmp_path: Path) -> None:
     cases = list(product([*SINKS, FOLDER | {"is_wrapped": True}], ["NaN", WRAPPING, "0E+90"]))
 
@@ -89,11 +88,13 @@ def test_interrupted_write_leaves_each_row_once_after_an_upgrade(run: Run, tmp_p
         assert stored_ids(job) == [id for id in range(8) if id != 3 or job["price"] in storable], job
 
 
+@pytest.mark.parametrize("release", RELEASES[9:])
 def test_interrupted_write_without_its_nan_leaves_each_row_once_after_a_rollback(run: Run, tmp_path: Path) -> None:
     for job in interrupt_and_continue(run, tmp_path, list(product(SINKS, ["NaN"])), "new", "old"):
         assert stored_ids(job) == [0, 1, 2, 4, 5, 6, 7], job
 
 
+@pytest.mark.parametrize("release", RELEASES[9:10])
 def test_columns_that_the_release_stored_as_text_accept_the_same_values(run: Run, tmp_path: Path) -> None:
     decimals = FOLDER | {"folder": str(tmp_path / "decimals"), "function": "typed"}
     durations = FOLDER | {"folder": str(tmp_path / "durations"), "function": "untyped"}
