@@ -83,7 +83,7 @@ def test_all_protocols_carry_the_same_answer(http: httpx.Client, rpc: Stub, stat
         assert (response.status_code, response.json()) == (status, problem)
         assert response.headers["Content-Type"] == "application/problem+json"
         assert "Retry-After" not in response.headers
-        assert response.headers.get("WWW-Authenticate") == ("Bearer" if status == 401 else None)
+        assert response.headers.get("WWW-Authenticate") == ('Bearer realm="palm"' if status == 401 else None)
     stored = http.get(task).json()
     assert (stored["state"], stored["error"]) == ("failed", problem)
     assert "blog.py" not in json.dumps(stored)

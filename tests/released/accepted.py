@@ -153,7 +153,8 @@ LIBRARY_WRITE_IS_A_NOTE = Difference(
 )
 UNAUTHORIZED_HAS_A_CHALLENGE = Difference(
     "a function's 401 has the header WWW-Authenticate",
-    "0.10.0 omitted the header that RFC 9110 requires, so Jetty's client threw instead of returning the response.",
+    "0.10.0 omitted the header that RFC 9110 requires, so Jetty's client threw instead of returning the response. "
+    "0.11.0 sent it without the parameter that RFC 6750 requires, so httplib2 raised.",
     ("tests/gateway/test_application_errors.py::test_all_protocols_carry_the_same_answer",),
 )
 DETAILS_ARE_LIKE_RESULTS = Difference(
