@@ -21,6 +21,9 @@ from palm.messaging.jobs.job import runner_of
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.wire.gateway import SERVICE
 
+AWS_HEALTH_CHECK = "/AWS.ALB/healthcheck"
+"""The default probe of AWS's load balancer, which sends no token, and counts only UNIMPLEMENTED as healthy."""
+
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 """Matches the positions between the words of a name such as `GetHTTPStatus`."""
 
@@ -45,7 +48,7 @@ def parse_method(path: str) -> StubMethod | None:
     """Return the target of a gRPC method's path, or None if no function may serve it."""
     service, _, name = path.removeprefix("/").partition("/")
     # Clients probe for gRPC's own services, such as health checks and reflection, and need their answer at once.
-    if service == SERVICE or service.startswith("grpc."):
+    if service == SERVICE or service.startswith("grpc.") or path == AWS_HEALTH_CHECK:
         return None
     server = default_name(service.rpartition(".")[2])
     if not is_name(server) or not is_name(name) or name.startswith("_"):  # those are PALM's built-in functions

@@ -145,6 +145,7 @@ def test_missing_server_is_unavailable_within_a_short_deadline(
 @pytest.mark.parametrize(
     "path",
     [
+        "/AWS.ALB/healthcheck",
         "/grpc.health.v1.Health/Check",
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "/palm.gateway.v1.Gateway/Other",
@@ -281,6 +282,7 @@ def test_only_a_token_that_may_call_is_accepted(
     with grpc.insecure_channel(address(gateway(served.cluster, *options))) as channel:
         method, request = shop.stubs.AdServiceStub(channel).GetAds, request_of(text="ad")
         assert failure(method, request).code() == StatusCode.UNAUTHENTICATED
+        assert failure(channel.unary_unary("/AWS.ALB/healthcheck"), b"").code() == StatusCode.UNIMPLEMENTED
         viewer = failure(method, request, metadata=[("authorization", "Bearer read")])
         assert viewer.code() == StatusCode.PERMISSION_DENIED
         assert method(request, metadata=[("authorization", "Bearer call")]).text == "ad"
