@@ -86,6 +86,7 @@ class Connection:
             self.kernel.jump(self.kernel.direct_request_ns)
         if effect is not None:
             effect.statements, effect.is_in_transaction = request.statements, request.is_in_transaction
+            effect.stored = request.stored
         fault = None if effect is None else effect.fault
         if isinstance(fault, Refuse) or self.is_reset:
             self._reset()

@@ -93,7 +93,7 @@ class _Session:
         shown = [command for command in commands if command[0].upper() not in _HANDSHAKE]
         description = _shorten("; ".join(" ".join(map(_format_argument, command[:12])) for command in shown[:12]))
         writes = any(command[0].upper() not in _READS for command in shown)
-        return ServiceRequest(description, writes, partial(self._execute, commands))
+        return ServiceRequest(description, writes, partial(self._execute, commands), stored=_stored_by(shown))
 
     def close(self) -> None:
         self._is_closed = True
@@ -193,6 +193,24 @@ def _pop_command(buffer: bytearray) -> Command | None:
     arguments = [bytes(buffer[start:stop]) for start, stop in spans]
     del buffer[: end + 2]
     return arguments or [b""]
+
+
+def _stored_by(commands: list[Command]) -> int | None:
+    """Hash the keys and values of commands that only store values. Expiry times are left out, as they have jitter."""
+    stored = []
+    for name, *arguments in commands:
+        match name.upper():
+            case b"SET" | b"SETNX":
+                stored += arguments[:2]
+            case b"SETEX" | b"PSETEX":
+                stored += arguments[::2]
+            case b"MSET" | b"HSET" | b"HMSET":
+                stored += arguments
+            case b"EXPIRE" | b"PEXPIRE" | b"MULTI" | b"EXEC":
+                pass
+            case _:
+                return None
+    return hash(tuple(stored)) if stored else None
 
 
 def _format_argument(argument: bytes) -> str:

@@ -31,6 +31,7 @@ class ServiceRequest(NamedTuple):
         execute: The function that runs the request when it reaches the service.
         statements: The SQL statements of a request to a database.
         is_in_transaction: Whether the connection has a transaction open.
+        stored: A hash of the keys and values, if the request does nothing but store values in Redis.
     """
 
     description: str
@@ -38,6 +39,7 @@ class ServiceRequest(NamedTuple):
     execute: Callable[[], None]
     statements: Sequence[Statement] = ()
     is_in_transaction: bool = False
+    stored: int | None = None
 
 
 class Client(Protocol):

@@ -14,24 +14,28 @@ from itertools import combinations, groupby, islice
 from typing import TypeVar
 
 from palm.sim.kernel import FOREVER, NANOSECONDS
+from palm.sim.timeline.columns import assignments_of
 from palm.sim.timeline.journal_operations import with_folded_sql
 from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Execution, Step, Timeline
-from palm.sim.timeline.races import Race, likeliest_race
-from palm.sim.timeline.targets import key_of
+from palm.sim.timeline.races import Race, plausible_races
+from palm.sim.timeline.targets import key_of, targets_of
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import short_name
 
 MAX_LISTED_FAULTS = 6
 MAX_LISTED_WAITS = 3
 MAX_LISTED_REPEATS = 3
+MAX_LISTED_COLUMNS = 8
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
+MAX_VALUE_CHARACTERS = 40
 MAX_COMPARED_EXECUTIONS = 200
 """The maximum number of function calls that are searched for race conditions. The calls closest to the injected fault
 are searched first. The number of calls is limited because the search for races takes quadratic time.
 """
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
+_DEADLOCK = "error: deadlock detected"
 _NEEDS_NO_FAULT = "This race needs no fault: ordinary timing can cause it, and explore only changed the timing."
 
 Item = TypeVar("Item")
@@ -74,11 +78,12 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
     facts: list[Fact] = []
     reference_calls = reference.executions if reference is not None and faults else []
     facts += islice(_repeats(executions, reference_calls), MAX_LISTED_REPEATS)
-    race = likeliest_race(executions[:MAX_COMPARED_EXECUTIONS])
-    races = [_describe_race(race)] if race else [*islice(_interleavings(executions[:MAX_COMPARED_EXECUTIONS]), 1)]
+    facts += islice(_background_repeats(timeline, reference), 1)
+    plausible = plausible_races(executions[:MAX_COMPARED_EXECUTIONS])
+    race = plausible[0] if plausible else None
+    races = _describe_races(plausible) or [*islice(_interleavings(executions[:MAX_COMPARED_EXECUTIONS]), 1)]
+    facts += races
     for found in (
-        _background_repeats(timeline, reference),
-        races,
         _mixed_versions(timeline.steps),
         _changed_results(faulted, reference_calls),
         _disagreements(timeline.executions),
@@ -86,18 +91,28 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
         _failures(executions),
     ):
         facts += islice(found, 1)
-    facts += _lock_waits(timeline.steps, faults)
+    deadlock = _deadlock(timeline.steps)
+    if not deadlock:
+        facts += _lock_waits(timeline.steps, faults)
     # Messages overtake each other in most runs. Report it only if one overwrote the other, or if nothing else happened.
     overtaken = _overtaken(executions[:MAX_COMPARED_EXECUTIONS])
     facts += islice((fact for fact in overtaken if not facts or _overwrites(*fact[1])), 1)
     fault_sentences = [f"{step.description[0].upper()}{step.description[1:]}." for step in faults[:MAX_LISTED_FAULTS]]
     sentences = [sentence for sentence, _ in facts]
-    involved = {*faulted, *(call for _, calls in facts for call in calls)}
+    involved = {*faulted, *(call for _, calls in (*deadlock, *facts) for call in calls)}
     if race is None:  # the data may be shared in a way that the simulator cannot see
         involved.update(other for call in faulted for other in executions if _ran_during(other, call))
-    if races and is_only_delayed:
-        return Explanation(timeline, [_NEEDS_NO_FAULT, *sentences, *fault_sentences], involved, race)
-    return Explanation(timeline, [*fault_sentences, *sentences], involved, race)
+    lead = [sentence for sentence, _ in deadlock]
+    if (races or deadlock) and is_only_delayed:
+        return Explanation(timeline, [*lead, _NEEDS_NO_FAULT, *sentences, *fault_sentences], involved, race)
+    return Explanation(timeline, [*lead, *fault_sentences, *sentences], involved, race)
+
+
+def race_sentences(executions: Sequence[Execution]) -> list[str]:
+    """Describe a deadlock among web requests, if there was one, and then the most plausible races."""
+    steps = sorted((step for call in executions for step in call.steps), key=lambda step: step.index)
+    races = plausible_races(executions[:MAX_COMPARED_EXECUTIONS])
+    return [sentence for sentence, _ in (*_deadlock(steps), *_describe_races(races))]
 
 
 def location(source: SourceLine | None) -> str:
@@ -106,9 +121,15 @@ def location(source: SourceLine | None) -> str:
 
 def cite(step: Step) -> str:
     """Format a timeline entry as its source location and code, such as ``outbox.py:33 (`session.commit()`)``."""
-    if step.source is None:
+    line, site = step.cited_line, step.site
+    if _is_passing_on(step):
+        return "an `await` in a library"
+    if site is not None and site.view is not None and not site.lines:
+        method = f"`{site.view.name}.{site.view.method}`"
+        return method if line is None else f"{location(line)} (the inherited {method})"
+    if line is None:
         return f"`{step.description}`"
-    return f"{location(step.source)} (`{_code_at(step.source) or step.description}`)"
+    return f"{location(line)} (`{_code_at(line) or step.description}`)"
 
 
 def _code_at(source: SourceLine) -> str:
@@ -120,8 +141,8 @@ def describe(step: Step) -> str:
     """Describe a timeline entry and its outcome."""
     if step.kind == EVENT:
         return step.description
-    if step.kind == AWAIT and step.source is not None:
-        return f"resumes in: {_code_at(step.source)}"
+    if step.kind == AWAIT and step.cited_line is not None:
+        return f"resumes in: {_code_at(step.cited_line)}"
     outcome = f" -> {step.outcome}" if step.outcome else ""
     is_cut_short = not step.is_done and step.execution is not None and step in step.execution.effects
     return step.description + (" (not finished)" if is_cut_short else outcome)
@@ -181,21 +202,55 @@ def _times_and_places(runs: Sequence[Execution | Step]) -> str:
     return f"{times}: on {', then on '.join(f'`{run.instance}`' for run in runs[:4])}{', and so on' * (len(runs) > 4)}"
 
 
+def _describe_races(races: list[Race]) -> list[Fact]:
+    facts = list(map(_describe_race, races))
+    return facts[:1] + [(f"Another possible race: {text}", calls) for text, calls in facts[1:]]
+
+
 def _describe_race(race: Race) -> Fact:
-    steps, rival = f"read at {cite(race.read)} and wrote at {cite(race.write)}", race.rival.source
+    steps = f"read at {cite(race.read)} and wrote at {cite(race.write)}"
     if apart := race.lines_apart():
         read, write = (f"{location(line)} (`{_code_at(line)}`)" for line in apart)
         steps = f"read at {read} and wrote at {write}, both through {cite(race.read)}"
-        rival = apart[1] if apart[1] in race.rival.stack else rival
+    if (view := _view_name(race.write) or _view_name(race.read)) and f"`{view}." not in steps:
+        steps += f", in the view `{view}`"
+    rival = race.lines()[2]
     place = f" at {location(rival)}" if rival else ""
+    if (other_view := _view_name(race.rival)) and other_view != view:
+        place += f", in the view `{other_view}`"
     text = f"{describe_call(race.call)} {steps}. In between, {describe_call(race.other)} did "
-    return f"{text}`{race.rival.description}`{place}.", (race.call, race.other)
+    text += f"`{race.rival.description}`{place}."
+    return text + ("" if race.call.request is None else _compare_writes(race)), (race.call, race.other)
+
+
+def _view_name(step: Step) -> str:
+    return step.site.view.name if step.site is not None and step.site.view is not None else ""
+
+
+def _compare_writes(race: Race) -> str:
+    if race.is_cache_fill():
+        return " Both stored the same value, which is harmless if this is a cache."
+    if not any(mine.overlaps(theirs) for mine in targets_of(race.write) for theirs in targets_of(race.rival)):
+        return ""
+    mine, theirs = assignments_of(race.write), assignments_of(race.rival)
+    changes = [
+        f"`{column}` from `{_shorten(theirs[column])}` to `{_shorten(value)}`"
+        for column, value in mine.items()
+        if theirs.get(column, value) != value
+    ]
+    if len(changes) > MAX_LISTED_COLUMNS:
+        changes[MAX_LISTED_COLUMNS:] = [f"and {len(changes) - MAX_LISTED_COLUMNS} more"]
+    return f" The later write changes {', '.join(changes)}." if changes else ""
+
+
+def _shorten(value: str) -> str:
+    return value if len(value) <= MAX_VALUE_CHARACTERS else f"{value[: MAX_VALUE_CHARACTERS - 3]}..."
 
 
 def _interleavings(executions: list[Execution]) -> Iterator[Fact]:
     """Find a call that starts while another call on the same instance is suspended in an `await`."""
     for call in executions:
-        for resumed in [step for step in call.steps if step.kind == AWAIT]:
+        for resumed in [step for step in call.steps if step.kind == AWAIT and not _is_passing_on(step)]:
             for other in executions:
                 is_neighbour = other is not call and other.instance == call.instance and other.steps
                 if is_neighbour and call.steps[0].index < other.steps[0].index < resumed.done_index:
@@ -209,13 +264,31 @@ def _lock_waits(steps: list[Step], faults: list[Step]) -> Iterator[Fact]:
     """Describe the waits for database locks that are nearest to the first fault, or else the last ones."""
     centre = faults[0].index if faults else len(steps)
     nearest = sorted((step for step in steps if step.waited_for), key=lambda step: abs(step.index - centre))
-    for step in sorted(nearest[:MAX_LISTED_WAITS], key=lambda step: step.index):
-        waiter = f"`{step.instance}`" if step.execution is None else describe_call(step.execution)
-        place = f" at {location(step.source)}" if step.source else ""
-        text = f"{waiter} waited in `{step.description}`{place} for {', and for '.join(step.waited_for[:3])}."
-        if step.outcome.startswith("error: "):
-            text += f" The wait ended with `{step.outcome.removeprefix('error: ')}`."
-        yield text, [step.execution] if step.execution else []
+    return map(_describe_wait, sorted(nearest[:MAX_LISTED_WAITS], key=lambda step: step.index))
+
+
+def _deadlock(steps: list[Step]) -> list[Fact]:
+    """Describe the first deadlock of a web request: the statement that failed, and the others that were waiting."""
+    waits = [step for step in steps if step.waited_for]
+    failed = (step for step in waits if step.outcome == _DEADLOCK and step.execution and step.execution.request)
+    if (victim := next(failed, None)) is None:
+        return []
+    # The others' replies may overtake the error, so compare with the start of the failed statement.
+    others = [step for step in waits if step.index < victim.done_index and not 0 < step.done_index < victim.index]
+    others.remove(victim)
+    (text, calls), *rest = map(_describe_wait, [victim, *others][:MAX_LISTED_WAITS])
+    return [(f"Deadlock: {text}", calls), *rest]
+
+
+def _describe_wait(step: Step) -> Fact:
+    waiter = f"`{step.instance}`" if step.execution is None else describe_call(step.execution)
+    place = f" at {location(step.cited_line)}" if step.cited_line else ""
+    if view := _view_name(step):
+        place += f", in the view `{view}`,"
+    text = f"{waiter} waited in `{step.description}`{place} for {', and for '.join(step.waited_for[:3])}."
+    if step.outcome.startswith("error: "):
+        text += f" The wait ended with `{step.outcome.removeprefix('error: ')}`."
+    return text, [step.execution] if step.execution else []
 
 
 def _overtaken(executions: list[Execution]) -> Iterator[Fact]:
@@ -282,10 +355,8 @@ def _regrouped(executions: list[Execution]) -> Iterator[Fact]:
 def _failures(executions: list[Execution]) -> Iterator[Fact]:
     for call in executions:
         if call.outcome == "raised":
-            yield (
-                f"{describe_call(call)} raised `{call.result}` at {location(call.line) or 'an unknown line'}.",
-                (call,),
-            )
+            line = call.line if call.site is None else call.site.line
+            yield f"{describe_call(call)} raised `{call.result}` at {location(line) or 'an unknown line'}.", (call,)
     for call in executions:
         if not call.outcome and call.steps:
             yield (
@@ -343,7 +414,14 @@ def describe_call(execution: Execution) -> str:
 # -- the steps as text ------------------------------------------------------------------------------------------------
 
 
+def _is_passing_on(step: Step) -> bool:
+    """Whether a step is the `await` in which a middleware waits for the rest of the application."""
+    return step.kind == AWAIT and step.site is not None and not step.site.lines
+
+
 def _is_shown(step: Step) -> bool:
+    if _is_passing_on(step):
+        return False
     if step.kind == AWAIT and step.execution is not None:
         return all(step.source != call.source for call in step.execution.effects)  # the effect says more
     return step.kind != SEND and step.outcome != STORE_NOT_READY
@@ -373,7 +451,7 @@ def _row(step: Step, times: int = 1) -> tuple[str, ...]:
     if len(text) > 100:  # the end has a statement's conditions and its outcome
         text = f"{text[:35]} ... {text[-60:]}"
     text += f" ({times} times)" if times > 1 else ""
-    return time, step.instance, payload, location(step.source), text
+    return time, step.instance, payload, location(step.cited_line), text
 
 
 def _short_payload(execution: Execution) -> str:

@@ -97,7 +97,8 @@ def _table(title: str, headings: Iterable[str], rows: list[str], total: int) -> 
 def _step_row(step: Step, involved: set[Execution]) -> str:
     style = "fault" if step.is_fault else "involved" if step.execution in involved else ""
     description = _with_code(step.description) if step.kind == EVENT else escape(describe(step))
-    source = "" if step.source is None else f"{escape(location(step.source))} {_code(step.source.text)}"
+    line = step.cited_line
+    source = "" if line is None else f"{escape(location(line))} {_code(line.text)}"
     payload = "" if step.execution is None else _code(step.execution.payload)
     return _row(style, step.at_ns, escape(step.instance), payload, description, source)
 

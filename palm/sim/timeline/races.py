@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Hashable, Iterator, Sequence
 from functools import cache
+from heapq import nlargest
+from itertools import filterfalse
 from typing import NamedTuple
 
+from palm.sim.timeline.columns import assignments_of
 from palm.sim.timeline.model import STORE_NOT_READY, Execution, Step
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
-from palm.sim.user_code.user_files import is_user_file
 
 MAX_COMPARED_EFFECTS = 100
 """How many effects of each function call are compared with those of the others, which takes quadratic time."""
+MAX_RACES = 3
 _DELETIONS = ("DEL", "UNLINK", "store.delete")
+_MISS = re.compile(r"H?EXISTS .* -> 0|.* -> (nil|\{\}|\[\]|\[.*\bnil\b.*\])")
+"""A read from Redis and its reply, if a key was absent."""
 
 
 class Race(NamedTuple):
@@ -27,20 +33,39 @@ class Race(NamedTuple):
 
     def lines_apart(self) -> tuple[SourceLine, SourceLine] | None:
         """If the read and the write have one source line, return the lines at which their stacks part."""
-        pairs = zip(self.read.stack, self.write.stack, strict=False) if self.read.source == self.write.source else ()
-        apart = next(((read, write) for read, write in pairs if read != write), None)
-        if apart and self.call.request is not None and not all(is_user_file(line.file) for line in apart):
-            return None  # a web framework's lines would not help
-        return apart
+        if self.read.cited_line != self.write.cited_line:
+            return None
+        pairs = zip(_stack_of(self.read), _stack_of(self.write), strict=False)
+        return next(((read, write) for read, write in pairs if read != write), None)
+
+    def lines(self) -> tuple[SourceLine | None, SourceLine | None, SourceLine | None]:
+        """Return the lines to blame for the read, the write and the other call's write."""
+        if (apart := self.lines_apart()) is None:
+            return self.read.cited_line, self.write.cited_line, self.rival.cited_line
+        return *apart, apart[1] if apart[1] in self.rival.stack else self.rival.cited_line
+
+    def is_cache_fill(self) -> bool:
+        """Whether the read found nothing in Redis, and both calls then stored the same value there."""
+        if self.rival.stored is None or not _MISS.fullmatch(f"{self.read.description} -> {self.read.outcome}"):
+            return False
+        return any(step.stored == self.rival.stored for step in self.call.effects if step.index > self.read.index)
 
 
 def likeliest_race(executions: Sequence[Execution]) -> Race | None:
-    """Return the race that is most likely a bug, and among equals one of the first call in `executions`.
+    """Return the first of `plausible_races`, if there is one."""
+    return next(iter(plausible_races(executions)), None)
+
+
+def plausible_races(executions: Sequence[Execution]) -> list[Race]:
+    """Return races in the order in which they are likely bugs, and among equals those of the first call first.
 
     A lost update, in which the late write hits the data of the other call's write, ranks first. Next comes a write to
     something else that the other call has written, as when a stale value is cached after its invalidation.
+
+    A web request touches much besides its own data, such as sessions and cached settings, so the ranking can be wrong.
+    For requests, the result therefore has up to `MAX_RACES` races on different reads. Otherwise it has at most one.
     """
-    targets = cache(targets_of)
+    targets, assignments = cache(targets_of), cache(assignments_of)
     effects = {
         call: [step for step in call.effects[:MAX_COMPARED_EFFECTS] if step.is_done and step.outcome != STORE_NOT_READY]
         for call in executions
@@ -69,6 +94,22 @@ def likeliest_race(executions: Sequence[Execution]) -> Race | None:
         is_lost = overlap(race.write, race.rival) and not race.rival.description.startswith(_DELETIONS)
         return conflicts, is_lost, race.call is executions[0], race.read.index
 
+    def rank_in_request(race: Race) -> tuple[int, ...]:
+        conflicts, is_lost, *tie_breakers = rank(race)
+        mine, theirs = assignments(race.write), assignments(race.rival)
+        if mine and theirs and mine.keys().isdisjoint(theirs):
+            is_lost = False  # each UPDATE keeps the columns of the other
+        # In write skew, each request changes another row of the table that both have checked.
+        is_one_table = not names(race.write).isdisjoint(names(race.read))
+        return not race.is_cache_fill(), conflicts, is_lost, is_one_table, bool(race.read.statements), *tie_breakers
+
+    def names(step: Step) -> frozenset[str]:
+        return frozenset(target.name for target in targets(step))
+
+    def subject(race: Race) -> Hashable:
+        """Return a key that is equal if one read races again, with other requests or on other rows or keys."""
+        return _stack_of(race.read), names(race.read) if race.read.statements else race.read.kind
+
     writers = [call for call in executions if writes[call]]
     races = (
         race
@@ -77,7 +118,23 @@ def likeliest_race(executions: Sequence[Execution]) -> Race | None:
         if other is not call and _are_concurrent(effects[call], effects[other])
         for race in races_of(call, other)
     )
-    return max(races, key=rank, default=None)
+    if all(call.request is None for call in executions):
+        return nlargest(1, races, key=rank)
+    best: dict[Hashable, Race] = {}
+    for race in sorted(filterfalse(_has_waited_for_rival, races), key=rank_in_request, reverse=True):
+        best.setdefault(subject(race), race)
+    return list(best.values())[:MAX_RACES]
+
+
+def _stack_of(step: Step) -> tuple[SourceLine, ...]:
+    if step.site is not None:
+        return step.site.lines  # the lines of a web framework or a middleware would not help
+    return step.stack if step.execution is None or step.execution.request is None else ()
+
+
+def _has_waited_for_rival(race: Race) -> bool:
+    """Whether a locking read has seen the other write, although its reply may have overtaken that of the COMMIT."""
+    return bool(race.read.waited_for) and race.rival.index < race.read.done_index
 
 
 def _are_concurrent(steps: list[Step], others: list[Step]) -> bool:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import re
 from collections.abc import Callable, Coroutine, Generator
-from types import AsyncGeneratorType, coroutine
+from traceback import walk_tb
+from types import FrameType, coroutine
 from typing import Any
 
 from palm.core.message import Header, JobId, Peer
@@ -14,7 +14,8 @@ from palm.sim.services.applications import Request
 from palm.sim.timeline.functions import record_error, report, report_blocking
 from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, RequestKey, Timeline
 from palm.sim.user_code.effects import Process
-from palm.sim.user_code.origin import INHERITED, SUSPENSION, Message, Origin, SourceLine, Suspension
+from palm.sim.user_code.origin import INHERITED, SUSPENSION, Message, Origin, SourceLine, Suspension, suspended_frames
+from palm.sim.user_code.sites import site_of
 from palm.sim.user_code.user_files import is_user_file
 
 __tracebackhide__ = True  # for pytest, when the application's exception reaches the test
@@ -68,6 +69,7 @@ class RequestTrace:
 
     def _raised(self, error: BaseException) -> str:
         text = record_error(self.execution, error)
+        self.execution.site = site_of(reversed([*walk_tb(error.__traceback__)]))
         self._timeline.end(self.execution, "raised", text)
         return f"raises {text}"
 
@@ -86,18 +88,23 @@ def _report_users_awaits(execution: Execution, running: Coroutine[Any, Any, Any]
     error: BaseException | None = None
     SUSPENSION.set(suspension := Suspension())
     while True:
-        suspension.line = None
+        suspension.coroutine = suspension.line = None
         try:
             future = running.send(None) if error is None else running.throw(error)
         except StopIteration as stop:
             return stop.value
         error = None
-        line = suspension.line = _awaiting_line(running)
+        frames = suspended_frames(running)
+        line = suspension.line = _users_line(frames)
+        site = line and site_of(frames)
+        del frames  # they would keep the handler's variables alive
+        # asgiref replaces a task's context variables with those of the caller that waits for the task.
+        (SUSPENSION.get() or suspension).coroutine = running
         is_in_effect = execution.open_effects > 0  # which is a step of its own
         try:
             yield future
             if line is not None and not is_in_effect:
-                execution.line = line
+                execution.line, execution.site = line, site
                 yield from report(AWAIT, "resumes").__await__()
         except GeneratorExit:
             running.close()
@@ -106,15 +113,6 @@ def _report_users_awaits(execution: Execution, running: Coroutine[Any, Any, Any]
             error = thrown
 
 
-def _awaiting_line(awaited: Any) -> SourceLine | None:
-    """Return the innermost line of the user's code in a chain of suspended coroutines and async generators."""
-    line = None
-    while awaited is not None and not isinstance(awaited, asyncio.Future):
-        frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)
-        if frame is None:  # `anext(generator)` has no attribute for its generator
-            awaited = next((item for item in gc.get_referents(awaited) if type(item) is AsyncGeneratorType), None)
-            continue
-        if is_user_file(frame.f_code.co_filename):
-            line = SourceLine(frame.f_code.co_filename, frame.f_lineno)
-        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)
-    return line
+def _users_line(frames: list[tuple[FrameType, int]]) -> SourceLine | None:
+    lines = (SourceLine(frame.f_code.co_filename, number) for frame, number in frames)
+    return next((line for line in lines if is_user_file(line.file)), None)

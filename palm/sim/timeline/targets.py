@@ -65,7 +65,7 @@ def targets_of(step: Step) -> list[Target]:
         return [Target(step.kind, name) for name in _FILE_DETAIL.sub("", step.description).split(" to ")]
     found = []
     for sql, parameters in step.statements:
-        text = _with_values(sql, parameters)
+        text = with_values(sql, parameters)
         where = "".join(_WHERE.split(text, maxsplit=1)[1:])
         equalities = [] if _OR.search(where) else _EQUALITY.findall(where)
         conditions = {column.lower(): value.strip("'") for column, value in equalities}
@@ -91,7 +91,7 @@ def _redis_keys(step: Step) -> list[str]:
     return keys
 
 
-def _with_values(sql: str, parameters: Any) -> str:
+def with_values(sql: str, parameters: Any) -> str:
     """Replace the placeholders of SQLite and PostgreSQL with their values, in quotes."""
     positions = count()
 

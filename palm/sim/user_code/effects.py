@@ -32,6 +32,7 @@ from palm.sim.user_code.origin import (
     is_importing,
     is_in_journal,
 )
+from palm.sim.user_code.sites import Site, current_site
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +119,8 @@ class Effect:
         is_uncommitted: Whether the operation has committed nothing, and left a transaction open.
         is_journal: Whether the operation is one of PALM's own statements in its journal.
         stack: The lines of the user's code and of libraries that led to the operation, outermost first.
+        site: The responsible part of a web application, which reports name instead of `source`.
+        stored: A hash of the keys and values, if the operation does nothing but store values in Redis.
     """
 
     process: Process
@@ -134,6 +137,8 @@ class Effect:
     is_in_transaction: bool = False
     is_uncommitted: bool = False
     is_journal: bool = False
+    site: Site | None = None
+    stored: int | None = None
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
@@ -201,6 +206,8 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     if is_importing():  # asked last, because it walks the stack, and most of PALM's own work is not reported
         return None
     started.stack = current_stack()
+    if process.state.is_web:
+        started.site = current_site()
     started.is_journal = kind == "journal" or (kind in SQL_KINDS and is_in_journal())
     fault = _observe(started, "before")
     if kind in REQUEST_KINDS:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import linecache
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
-from types import FrameType
+from types import AsyncGeneratorType, FrameType
 from typing import Any, NamedTuple
 
 from palm.core.message import Header
@@ -57,8 +59,9 @@ source line that submitted it.
 
 @dataclass(slots=True)
 class Suspension:
-    """The line of the user's code at which a task is suspended, or None while it runs or waits in a library."""
+    """A task's coroutine, and the innermost line of the user's code in it. Both are None while the task runs."""
 
+    coroutine: Any = None
     line: SourceLine | None = None
 
 
@@ -74,6 +77,19 @@ def current_origin() -> Origin:
 def _awaiting_line() -> SourceLine | None:
     suspension = SUSPENSION.get()
     return None if suspension is None else suspension.line
+
+
+def suspended_frames(awaited: Any) -> list[tuple[FrameType, int]]:
+    """Return the frames and line numbers of a chain of suspended coroutines and async generators, innermost first."""
+    frames = []
+    while awaited is not None and not isinstance(awaited, asyncio.Future):
+        frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)
+        if frame is None:  # `anext(generator)` has no attribute for its generator
+            awaited = next((item for item in gc.get_referents(awaited) if type(item) is AsyncGeneratorType), None)
+            continue
+        frames.append((frame, frame.f_lineno))
+        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)
+    return frames[::-1]
 
 
 def current_stack() -> tuple[SourceLine, ...]:
