@@ -42,6 +42,8 @@ OUTPUT_PATHS: set[str] = set()
 
 _EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
 _FAILED = pytest.StashKey[bool]()
+_SIMULATIONS: pytest.StashKey[list[Simulation]] = pytest.StashKey()
+"""The open simulations of the fixtures `sim` and `palm_sim`, except those that `explore` creates."""
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -121,6 +123,17 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Let web handlers finish while the test's fixtures still exist, so that their exceptions fail the test itself."""
+    __tracebackhide__ = True
+    result = yield
+    if not _is_explored(item):
+        for simulation in item.stash.get(_SIMULATIONS, ()):
+            simulation.finish_requests()
+    return result
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Generator[None, object, object]:
     """Show the simulated date to a fixture that is set up before the simulation, if only simulated tests use it."""
@@ -158,6 +171,7 @@ def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
         return
     with _web_state_restored(request.node):
         simulation = Simulation(seed=request.config.getoption("--palm-seed") or 0).__enter__()
+        request.node.stash.setdefault(_SIMULATIONS, []).append(simulation)
         yield simulation
         _end_simulations([simulation], request.node)
 
@@ -202,6 +216,7 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
     def make(server: Callable[[], object], *, name: str, **options: Any) -> Simulation:
         sim = simulate(server, name=name, seed=palm_seed, **options)
         simulations.append(sim.__enter__())
+        request.node.stash.setdefault(_SIMULATIONS, []).append(sim)
         return sim
 
     yield make
@@ -211,6 +226,7 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
 def _end_simulations(simulations: list[Simulation], item: pytest.Item) -> None:
     # After a test has failed, its clients may be unable to close. Do not let that error hide the test's own failure.
     kind = AssertionError if item.stash.get(_FAILED, False) else None
+    item.stash[_SIMULATIONS] = []  # pytest keeps every item until the session ends
     for simulation in reversed(simulations):
         simulation.__exit__(kind, None, None)
 
@@ -224,7 +240,7 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     # In every phase, because the fixture `sim` ends its simulation during teardown.
-    if (module := sys.modules.get("palm.testing.notes")) and (notes := module.take_notes()):
+    if (module := sys.modules.get("palm.testing.notes")) and (notes := module.take_notes_with_examples()):
         vars(report)["palm_notes"] = notes
     if call.when != "call":
         return report
@@ -285,13 +301,15 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 def _note_lines(reports: Iterable[Any]) -> Iterator[str]:
     """Yield each distinct note once. They are sorted, because pytest-xdist delivers reports in any order."""
-    tests_by_note: dict[str, set[str]] = {}
+    examples_by_note: dict[str, dict[str, str]] = {}
     for report in reports:
-        for note in getattr(report, "palm_notes", ()):
-            tests_by_note.setdefault(note, set()).add(report.nodeid)
-    for note, tests in sorted(tests_by_note.items()):
-        others = f" and {len(tests) - 1} more" if len(tests) > 1 else ""
-        yield f"note: {note} ({min(tests)}{others})"
+        for note, example in getattr(report, "palm_notes", {}).items():
+            examples_by_note.setdefault(note, {})[report.nodeid] = example
+    for note, examples in sorted(examples_by_note.items()):
+        test, example = min(examples.items())
+        first = f"{example} in {test}" if example else test
+        others = f" and {len(examples) - 1} more" if len(examples) > 1 else ""
+        yield f"note: {note} ({first}{others})"
 
 
 # -- scenario files ---------------------------------------------------------------------------------------------------

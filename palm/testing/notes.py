@@ -7,17 +7,35 @@ and its pytest plugin attaches them to the test's report, which also reaches the
 
 from __future__ import annotations
 
-_pending: dict[str, None] = {}
-"""An ordered set, because `explore` repeats a test, and with it the test's notes."""
+from typing import NamedTuple
 
 
-def add_note(text: str) -> None:
-    """Add one line to pytest's summary. Equal notes are shown once, with the name of the first test that had one."""
-    _pending[text] = None
+class Note(NamedTuple):
+    """The arguments of `add_note`."""
+
+    text: str
+    example: str = ""
+
+
+_pending: dict[str, str] = {}
+"""The first example of each text. `explore` repeats a test, and with it the test's notes."""
+
+
+def add_note(text: str, example: str = "") -> None:
+    """Add one line to pytest's summary.
+
+    Equal texts are shown once, with one test and its `example`. One line of a dependency may concern every request, so
+    the request belongs in `example`.
+    """
+    _pending.setdefault(text, example)
 
 
 def take_notes() -> list[str]:
-    """Remove and return the notes that have been added since the last call."""
-    notes = list(_pending)
+    """Remove and return the texts that have been added since the last call."""
+    return list(take_notes_with_examples())
+
+
+def take_notes_with_examples() -> dict[str, str]:
+    notes = dict(_pending)
     _pending.clear()
     return notes

@@ -41,9 +41,7 @@ class Request(NamedTuple):
 
 
 class Response(Protocol):
-    """The destination of one response. The status and headers are sent with the first chunk of the body, as WSGI and
-    ASGI both require.
-    """
+    """The destination of one response. The status and headers are sent with the first chunk at the latest."""
 
     status: int
     headers: Headers
@@ -53,11 +51,17 @@ class Response(Protocol):
     ended: asyncio.Event
     """Set when the response is complete or the client has disconnected."""
 
+    def start(self) -> None:
+        """Called when an ASGI application has set the status and headers. A WSGI application may still replace them."""
+
     def write(self, data: bytes) -> None:
         """Send a chunk of the body. In a thread, this may block until the client has read earlier chunks."""
 
     async def drain(self) -> None:
         """Wait until the client is ready for more chunks."""
+
+    def end_body(self) -> None:
+        """Called after the last chunk, before a WSGI application cleans up."""
 
     def finish(self) -> None: ...
 
@@ -98,6 +102,7 @@ def call_wsgi(app: Callable[..., Iterable[bytes]], mount: Mount, request: Reques
                 return
             if part:
                 response.write(part)
+        response.end_body()
     finally:
         getattr(body, "close", lambda: None)()
     response.finish()
@@ -164,11 +169,13 @@ class Asgi:
         async def send(event: dict[str, Any]) -> None:
             if event["type"] == "http.response.start":
                 response.status, response.headers = event["status"], list(event.get("headers", ()))
+                response.start()
             elif event["type"] == "http.response.body":
                 response.write(event.get("body", b""))
                 if event.get("more_body"):
                     await response.drain()
                 else:
+                    response.end_body()
                     response.finish()
 
         scope = {

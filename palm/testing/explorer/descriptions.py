@@ -6,6 +6,7 @@ from palm.sim.timeline.explain import cite, reference_execution
 from palm.sim.timeline.model import AWAIT, RETURN, SEND, START, Step, Timeline
 from palm.sim.user_code.effects import REQUEST_KINDS
 from palm.testing.explorer.injector import InjectedFault
+from palm.testing.explorer.plan import REROUTE
 
 _LABELS = {
     "kill": "killed",
@@ -25,6 +26,8 @@ def describe_faults(faults: list[InjectedFault], reference: Timeline) -> None:
     `reference` is the timeline of a fault-free run, which shows what the interrupted function would have done next.
     """
     for fault in faults:
+        if fault.point.fault == REROUTE:  # the injector has described it
+            continue
         fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
         fault.event.description = _describe_fault(fault, reference)
         if fault.point.overlaps:
@@ -46,6 +49,8 @@ def _describe_fault(fault: InjectedFault, reference: Timeline) -> str:
         return f"the call at {cite(step)} was executed, but its reply was lost"
     if step.execution is None:
         handling = " while it started" * fault.is_in_start + " in the background" * fault.is_in_background
+    elif fault.is_late:
+        handling = f" after it had sent its response to `{step.execution.payload}`"
     elif step.is_in_background:
         handling = f" in a background thread or task that `{step.execution.payload}` had started"
     else:
@@ -59,7 +64,7 @@ def _describe_position(fault: InjectedFault, reference: Timeline) -> str:
     if step.kind == START:
         return "before the function started"
     if step.kind == RETURN:
-        return "after the function had finished, before its reply was sent"
+        return "after the function had finished" + ("" if fault.is_late else ", before its reply was sent")
     if fault.point.phase == "before" and step.kind != AWAIT:
         earlier = (
             [] if step.execution is None else [effect for effect in step.execution.effects if effect.index < step.index]

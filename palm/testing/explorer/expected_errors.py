@@ -14,7 +14,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution
 from palm.testing.explorer.injector import Hang, InjectedFault
-from palm.testing.explorer.plan import LONG_FAULTS
+from palm.testing.explorer.plan import LONG_FAULTS, REROUTE
 from palm.testing.simulate import Simulation
 from palm.testing.web.errors import ExplainedByFault, has_escaped, reports_interruption
 
@@ -46,6 +46,7 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
     To decide whether a timeout is acceptable, this function may run the simulation further and see whether the servers
     recover.
     """
+    faults = [fault for fault in faults if fault.point.fault != REROUTE]
     if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
         return False
     for cause in causes(error):
@@ -72,13 +73,15 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
 def excuses_request(sim: Simulation, faults: list[InjectedFault], request: Execution) -> bool:
     """Return whether the faults explain the exception or the 5xx status with which a request has ended.
 
-    The rules are those for a function's exception, except that a delay excuses nothing: it is ordinary timing.
+    The rules are those for a function's exception, except that a delay or another process excuses nothing: both are
+    ordinary.
     """
     candidates = [request]
     if errors.HandlerFailed.__name__ in request.error_types:
         candidates += [execution for execution in sim.timeline.executions if execution.outcome == "raised"]
-    excuses = [fault for fault in faults if fault.point.fault != "delay"]
-    return any(_may_raise(execution, fault) for execution in candidates for fault in excuses)
+    excuses = [fault for fault in faults if fault.point.fault not in ("delay", REROUTE)]
+    now_ns = sim.cluster.world.kernel.now
+    return any(_may_raise(execution, fault, now_ns) for execution in candidates for fault in excuses)
 
 
 def _is_expected_failure(failure: errors.HandlerFailed, sim: Simulation, faults: list[InjectedFault]) -> bool:
@@ -96,8 +99,9 @@ def _is_expected_failure(failure: errors.HandlerFailed, sim: Simulation, faults:
     return any(_may_raise(execution, fault) for execution in candidates for fault in faults)
 
 
-def _may_raise(execution: Execution, fault: InjectedFault) -> bool:
-    ended_ns, name = execution.ended_ns or 0, fault.point.fault
+def _may_raise(execution: Execution, fault: InjectedFault, now_ns: int = 0) -> bool:
+    # A web handler may still be running after its 5xx response.
+    ended_ns, name = execution.ended_ns or now_ns, fault.point.fault
     if ended_ns < fault.event.at_ns:
         return False
     is_affected = execution is fault.step.execution

@@ -17,13 +17,22 @@ FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "l
 LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
 """The kinds of fault that delay a process or a request for several seconds."""
 
+REROUTE, REQUEST = "reroute", "request"
+"""The change that sends a request to another web process, and the kind of its operations. It is ordinary behaviour of
+a load balancer, so it is not among `FAULTS`, and `faults=` does not switch it off.
+"""
+
 _TRANSACTION_CONTROL = re.compile(r"(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK)[^;]*;?", re.IGNORECASE)
-_POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?(:overlap)?")
+_POINT = re.compile(
+    rf"({'|'.join((*FAULTS, REROUTE))})-(before|after):([a-z_-]+):(\d{{1,9}})"
+    r"(?::(\d{1,9})ms)?(:overlap)?(?::skip(\d{1,9}))?"
+)
 
 
 class Point(NamedTuple):
     """An injection point: one kind of fault at one operation of a test, such as killing the process after its 12th
-    SQLite statement. If `overlaps` is true, the test makes its next call without waiting for the fault to end.
+    SQLite statement. If `overlaps` is true, the test makes its next call without waiting for the fault to end. A
+    rerouted request passes over `skips` processes, beginning with the one whose turn it is.
     """
 
     fault: str
@@ -32,10 +41,12 @@ class Point(NamedTuple):
     number: int
     duration_ms: int = 0
     overlaps: bool = False
+    skips: int = 0
 
     def __str__(self) -> str:
         duration = f":{self.duration_ms}ms" if self.duration_ms else ""
-        return f"{self.fault}-{self.phase}:{self.kind}:{self.number}{duration}{':overlap' * self.overlaps}"
+        skips = f":skip{self.skips}" if self.skips else ""
+        return f"{self.fault}-{self.phase}:{self.kind}:{self.number}{duration}{':overlap' * self.overlaps}{skips}"
 
 
 class Plan(NamedTuple):
@@ -51,6 +62,11 @@ class Plan(NamedTuple):
         """Whether the run has faults, and all of them only change the timing."""
         return {point.fault for point in self.points} == {"delay"}
 
+    @property
+    def is_ordinary(self) -> bool:
+        """Whether the run changes nothing but the timing and the choice of web processes."""
+        return all(point.fault in ("delay", REROUTE) for point in self.points)
+
     def __str__(self) -> str:
         return "/".join(map(str, (self.seed, *self.points)))
 
@@ -62,11 +78,12 @@ class Plan(NamedTuple):
             raise BadRequest(
                 f"{text!r:.200} is not a valid replay token; a failed test prints one, such as 0/kill-after:http:2"
             )
-        points = (
-            Point(match[1], cast(Phase, match[2]), match[3], int(match[4]), int(match[5] or 0), bool(match[6]))
-            for match in matches
-        )
-        return cls(int(seed), tuple(points))
+        return cls(int(seed), tuple(map(_point_of, matches)))
+
+
+def _point_of(match: re.Match[str]) -> Point:
+    fault, phase, kind, number, duration_ms, overlap, skips = match.groups()
+    return Point(fault, cast(Phase, phase), kind, int(number), int(duration_ms or 0), bool(overlap), int(skips or 0))
 
 
 def faults_at(step: Step, phase: Phase) -> dict[str, float]:

@@ -8,6 +8,9 @@ that `Ranking` puts last come after all of these rounds.
 
 Some races need two changes of timing: one call must start late, and another must be held up until that one has ended.
 So each run that delays the start of a function is repeated with a longer delay in the calls that overtook it.
+
+With `serve_web(realistic=True)`, each request is also sent to each other process. That needs no fault, and finds stale
+caches in few runs, so it comes early.
 """
 
 from __future__ import annotations
@@ -15,19 +18,20 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import count, zip_longest
+from itertools import count, islice, takewhile, zip_longest
 from math import inf
 from typing import NamedTuple
 
 from palm.core.application_errors import label_of
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.functions import causes
-from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Step
+from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Execution, Step
 from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.explorer.injector import MILLISECONDS, Opportunity
-from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point, faults_at
+from palm.testing.explorer.plan import LONG_FAULTS, REQUEST, REROUTE, Plan, Point, faults_at
 from palm.testing.explorer.ranking import Ranking
 from palm.testing.explorer.runner import Run
 from palm.testing.web.errors import ExplainedByFault
@@ -54,6 +58,11 @@ LAST_WEIGHT = 1_000_000
 STAGGER_WEIGHT = 0.35
 MAX_STAGGERS = 4
 """For how many pairs of messages one function is started late while another is held up at one source line."""
+FIRST_REROUTE_PRIORITY, REROUTE_WEIGHT = -0.05, 0.01
+"""Five reroutes precede all faults. The others mix with the first round, so that a long test still gets faults."""
+PROBE_PRIORITY = -1
+DEFERRED_WEIGHT = 1_000
+"""Added to the weight of a fault that would only end the test early. It still precedes those that are ranked last."""
 
 
 class Candidate(NamedTuple):
@@ -84,6 +93,8 @@ class Coverage:
     """The number of points whose fault was injected. A run may end or take another path before its fault."""
     pairs_tried: int = 0
     seeds_tried: int = 0
+    reroutes: int = 0
+    reroutes_tried: int = 0
     runs: int = 0
     expected_errors: Counter[str] = field(default_factory=Counter)
     """The number of runs that ended with an acceptable error, by the name of that error."""
@@ -114,6 +125,8 @@ class Coverage:
             f"covered {points} fault points, {self.pairs_tried} pairs of faults and "
             f"{self.seeds_tried} other timings in {self.runs} runs ({self.cpu_s:.1f} s of CPU time)"
         )
+        if self.reroutes:
+            text += f"; sent a request to another process in {self.reroutes_tried} of {self.reroutes} ways"
         if not self.expected_errors:
             return text
         names = ", ".join(self.expected_errors)
@@ -156,6 +169,9 @@ class Search:
         for number in range(1, OTHER_SEEDS + 1):
             priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
             heappush(self._singles, Candidate(priority, next(self._order), Plan(baseline.plan.seed + number), "seed"))
+        self._add_reroutes(baseline)
+        self._concurrent_steps = _concurrent_steps(baseline) if baseline.routes else set()
+        self._probe = self._advance_probe()
 
     def pop(self, spent_share: float, runs: int) -> Candidate | None:
         """Return the next seed and faults to try, or None if there are no more.
@@ -202,22 +218,27 @@ class Search:
             coverage.killed_lines.add(candidate.killed_line)
         coverage.seeds_tried += faults == 0
         is_pair, is_complete = type(candidate.group) is PairGroup, 0 < faults == len(run.injected)
-        coverage.points_tried += is_complete and not is_pair
+        is_reroute = faults == 1 and run.plan.points[0].fault == REROUTE
+        coverage.reroutes_tried += is_complete and is_reroute
+        coverage.points_tried += is_complete and not is_pair and not is_reroute
         coverage.pairs_tried += is_complete and is_pair
         coverage.lines.update((fault.step.source, True) for fault in run.injected if fault.step.source)
         divergence = _divergence(run, self._fault_free[run.plan.seed]) if faults else ""
         coverage.divergence = coverage.divergence or divergence
-        if faults == 1 and not run.injected and not divergence:
+        if faults == 1 and not run.injected and not divergence and not is_reroute:
             coverage.points -= 1  # the injector spared a store's last replica
         if run.error is not None and run.is_error_expected:
             coverage.expected_errors[label_of(run.error)] += 1
             coverage.interrupted_requests += any(isinstance(cause, ExplainedByFault) for cause in causes(run.error))
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
+        if run.plan == self._probe and run.is_error_expected:
+            self._put_delays_first()
         if faults == 0:
             self._add_singles(run)
         elif faults == 1 and run.injected and not run.plan.points[0].overlaps:
             self._add_overlap(candidate, run)
             self._add_staggered(candidate, run)
+            self._add_delays_in_shared_process(candidate, run)
             if self._tries_pairs:
                 self._add_pairs(candidate, run)
 
@@ -249,6 +270,71 @@ class Search:
                 plan = Plan(run.plan.seed, (point,))
                 heappush(self._singles, Candidate(rank + weight, next(self._order), plan, group, killed_line))
 
+    def _add_reroutes(self, baseline: Run) -> None:
+        ways = [(route, skips) for route in baseline.routes for skips in range(1, route.choices)]
+        self._coverage.reroutes += len(ways)
+        for rank, index in enumerate(_evenly_spread(len(ways))):
+            route, skips = ways[index]
+            group = REROUTE, route.name.partition(" ")[0]  # paths differ between Hypothesis examples
+            priority = self._coverage.tried[group] + FIRST_REROUTE_PRIORITY + rank * REROUTE_WEIGHT
+            plan = Plan(baseline.plan.seed, (Point(REROUTE, "before", REQUEST, route.number, skips=skips),))
+            heappush(self._singles, Candidate(priority, next(self._order), plan, group))
+
+    def _add_delays_in_shared_process(self, first: Candidate, run: Run) -> None:
+        """If a rerouted request ran in one process with another, schedule delays in both, for races in memory."""
+        [rerouted] = run.injected
+        if rerouted.point.fault != REROUTE or (request := rerouted.step.execution) is None:
+            return
+        neighbours = [other for other in run.timeline.executions if other.instance == request.instance]
+        overlapping = [other for other in neighbours if _are_concurrent(request, other)]
+        if not overlapping:
+            return
+        ranking = Ranking(run.timeline)
+        for opportunity in run.opportunities:
+            if opportunity.step.execution not in (request, *overlapping):
+                continue
+            group = StaggerGroup(first.group, opportunity.site)
+            for point, weight, _ in self._choices_at(opportunity, ranking):
+                if point.fault == "delay" and (rank := self._pair_counts[group]) < MAX_STAGGERS:
+                    self._pair_counts[group] += 1
+                    self._coverage.points += 1
+                    plan = Plan(run.plan.seed, (rerouted.point, point))
+                    heappush(self._singles, Candidate(rank + STAGGER_WEIGHT + weight, next(self._order), plan, group))
+
+    # -- tests with concurrent requests -------------------------------------------------------------------------------
+
+    def _advance_probe(self) -> Plan | None:
+        """Move a kill in a concurrent request to the front, and return it.
+
+        Its run shows whether the test survives an interrupted request. A kill in any other request would not, because
+        even a test that does rarely catches the error of its login.
+        """
+        kills = [item for item in self._singles if self._is_in_concurrent_request(item, "kill")]
+        if not kills:
+            return None
+        probe = min(kills)
+        self._singles.remove(probe)
+        self._singles.append(probe._replace(priority=PROBE_PRIORITY))
+        heapify(self._singles)
+        return probe.plan
+
+    def _put_delays_first(self) -> None:
+        """Prefer the runs that reach the test's assertions, and among those the delays that can provoke a race."""
+
+        def penalty(candidate: Candidate) -> int:
+            if not candidate.plan.is_ordinary:
+                return DEFERRED_WEIGHT
+            is_unpromising = candidate.plan.is_only_delayed and not self._is_in_concurrent_request(candidate, "delay")
+            return int(is_unpromising)
+
+        self._singles = sorted(item._replace(priority=item.priority + penalty(item)) for item in self._singles)
+
+    def _is_in_concurrent_request(self, candidate: Candidate, fault: str) -> bool:
+        points = candidate.plan.points
+        return any(point.fault == fault and (point.kind, point.number) in self._concurrent_steps for point in points)
+
+    # -- runs that follow from a run with one fault -------------------------------------------------------------------
+
     def _add_overlap(self, first: Candidate, run: Run) -> None:
         """If the test sent more messages after a fault that held something up, schedule a run in which it lasts until
         the first of them has arrived.
@@ -256,6 +342,8 @@ class Search:
         [injected] = run.injected
         point, waited_ns = injected.point, injected.waited_from_ns
         if point.fault not in ("pause", "delay", "slow") or waited_ns is None or injected.is_in_start:
+            return
+        if injected.is_late:  # the test has overlapped it already, unless it chose to wait
             return
         if point.fault == "delay" and injected.is_in_background:
             duration_ms = point.duration_ms + (waited_ns - injected.event.at_ns) // MILLISECONDS
@@ -345,6 +433,26 @@ def is_midway(step: Step, phase: Phase) -> bool:
         return phase == "before"
     effects = step.execution.effects
     return step is effects[-1] if phase == "after" else step is not effects[0]
+
+
+def _concurrent_steps(run: Run) -> set[tuple[str, int]]:
+    """Return the kind and number of each step that a request made before its response, if it overlapped another."""
+    requests = [execution for execution in run.timeline.executions if execution.request is not None]
+    concurrent: set[Execution] = set()
+    for position, request in enumerate(requests):
+        # The requests are in the order of their starts.
+        for later in takewhile(partial(_are_concurrent, request), islice(requests, position + 1, None)):
+            concurrent |= {request, later}
+    steps = (step for request in concurrent for step in request.steps)
+    return {(step.kind, step.number) for step in steps if not step.is_after_response}
+
+
+def _are_concurrent(request: Execution, other: Execution) -> bool:
+    """Whether each of two requests started before the other's response."""
+    if request is other or not request.steps or not other.steps:
+        return False
+    starts = request.steps[0].index, other.steps[0].index
+    return max(starts) < min(request.response_index or inf, other.response_index or inf)
 
 
 def _divergence(run: Run, expected: list[Step]) -> str:

@@ -1,4 +1,8 @@
-"""The connection that carries one request to a web process, and its response back."""
+"""The connection that carries one request to a web process, and its response back.
+
+Both travel over the simulated network, so that partitions and slow links affect them. Like a framework's test client,
+this connection accepts any response, and it ends only with the application's call. See `realistic_connection.py`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from functools import partial
 from palm.sim.host import Host
 from palm.sim.network import Network, Pipe
 from palm.sim.services.applications import MAX_SHOWN_BYTES, Headers, Mount, Request, preview
-from palm.sim.timeline.model import Execution
+from palm.sim.timeline.model import Execution, Timeline
 
 RETRANSMIT_NS = 200_000_000
 MAX_UNREAD_CHUNKS = 64
@@ -54,6 +58,8 @@ class Exchange:
         number: The request's position among those of its application.
         status: The response's status, or 0 until it has arrived.
         chunks: The chunks of the body that the client has not read.
+        is_answered: Whether the client has its whole response, and need not wait for `is_over`.
+        is_cut_off: Whether the server has closed the connection before the end of the response.
         is_over: Whether the application's call has ended, including its background tasks, or its process has.
         lost_with: The name of the process, if it ended before the call did.
         error: The exception that escaped from the application.
@@ -69,7 +75,7 @@ class Exchange:
         self.status = 0
         self.headers: Headers = []
         self.chunks: deque[bytes] = deque()
-        self.is_over = False
+        self.is_answered = self.is_cut_off = self.is_over = False
         self.lost_with = ""
         self.error: BaseException | None = None
         self.execution: Execution | None = None
@@ -82,12 +88,15 @@ class Exchange:
 class Connection:
     """Both ends of a connection. The process's end implements `palm.sim.services.applications.Response`."""
 
-    def __init__(self, network: Network, client_machine: str, host: Host, exchange: Exchange) -> None:
+    def __init__(
+        self, network: Network, timeline: Timeline, client_machine: str, host: Host, exchange: Exchange
+    ) -> None:
         self.exchange = exchange
         self.status = 0
         self.headers: Headers = []
-        self.is_started = self.is_over = self.is_disconnected = False
+        self.is_started = self.has_responded = self.is_over = self.is_disconnected = False
         self.ended = asyncio.Event()
+        self._timeline = timeline
         self._host = host
         name = f"{host.label}/request-{exchange.number}"
         self._to_process = Stream(network, name, client_machine, host.machine)
@@ -127,10 +136,13 @@ class Connection:
         """The status and the start of the body, for the timeline."""
         return f"{self.status} {preview(self._start_of_body)}".rstrip()
 
+    def start(self) -> None:
+        """Do nothing, because the headers are sent with the first chunk."""
+
     def write(self, data: bytes) -> None:
         while self._is_full and self._host.stacks.is_in_thread:
             self._host.wait_in(self._writers, None)
-        if self.exchange.request.method == "HEAD" or self.status in (204, 304):
+        if not self._has_body:
             data = b""
         if data or not self.is_started:
             self.is_started = True
@@ -146,6 +158,11 @@ class Connection:
         if self.is_disconnected:
             await asyncio.sleep(DISCONNECTED_SEND_S)
 
+    def end_body(self) -> None:
+        assert self.exchange.execution is not None, "the application has been called"
+        self.has_responded = True
+        self.exchange.execution.response_index = len(self._timeline.steps)
+
     def finish(self) -> None:
         self.write(b"")
         self.is_over = True
@@ -158,6 +175,10 @@ class Connection:
     def reset(self) -> None:
         """Tell the client that the process has ended."""
         self._to_client.send(partial(self._on_end, None, self._host.name))
+
+    @property
+    def _has_body(self) -> bool:
+        return self.exchange.request.method != "HEAD" and self.status not in (204, 304)
 
     @property
     def _is_full(self) -> bool:

@@ -1,9 +1,10 @@
-"""Starts the processes of a web application, and chooses one for each request."""
+"""Starts the processes of a web application, and chooses one for each request, as a load balancer does."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from palm.sim.cluster import Cluster, ServerSpec, SimInstance
@@ -13,8 +14,11 @@ from palm.sim.timeline.model import Execution, Timeline
 from palm.sim.timing import default_service_time
 from palm.sim.user_code.processes.web_applications import ApplicationState
 from palm.testing.idle_time import IdleTime
+from palm.testing.web.after_response import AfterResponse
+from palm.testing.web.connection import Connection, Exchange
 from palm.testing.web.libraries import Libraries
 from palm.testing.web.process import WebProcess
+from palm.testing.web.realistic_connection import RealisticConnection
 from palm.testing.web.separation import held_by_test
 
 
@@ -25,7 +29,10 @@ class WebSimulation(Protocol):
     timeline: Timeline
     idle_time: IdleTime
     is_settled: Callable[[], bool]
+    is_settled_except_late_delays: Callable[[], bool]
     excuses_request: Callable[[Execution], bool]
+    route_request: Callable[[Exchange, Sequence[str]], int]
+    after_response: AfterResponse
 
     @property
     def now(self) -> float: ...
@@ -43,15 +50,20 @@ class ProcessPool:
     Attributes:
         waiting: The callbacks that wake the clients which wait for a process or a response.
         requests: The number of requests so far.
+        responses: The status and the call of each request that has been answered.
         thread: The id of the test's thread.
     """
 
-    def __init__(self, sim: WebSimulation, app: Application, name: str, count: int, client_machine: str) -> None:
+    def __init__(
+        self, sim: WebSimulation, app: Application, name: str, count: int, client_machine: str, *, is_realistic: bool
+    ) -> None:
         self.sim = sim
         self.name = name
-        self.client_machine = client_machine
+        self.is_realistic = is_realistic
+        self._client_machine = client_machine
         self.waiting: list[Callable[[], None]] = []
         self.requests = 0
+        self.responses: list[tuple[int, Execution]] = []
         self.thread = threading.get_ident()
         self._processes: dict[int, WebProcess] = {}
         """The latest process of each instance, by its index."""
@@ -82,12 +94,24 @@ class ProcessPool:
         processes = [self._processes[index] for index in in_turn]
         return [process for process in processes if process.is_serving and not process.host.suspended]
 
-    def take_turn(self) -> WebProcess:
-        """Return the process for the next request. One must be live."""
+    def take_turn(self, exchange: Exchange) -> WebProcess:
+        """Return the process for a request. One must be live."""
         self.sim.web_state.pass_on_changes()
-        process = self.live_processes()[0]
-        self._next_index = process.index + 1
-        return process
+        live = self.live_processes()
+        # The later requests keep their turns even if this one goes elsewhere, so that only one thing differs.
+        self._next_index = live[0].index + 1
+        if not self.is_realistic:
+            return live[0]
+        return live[self.sim.route_request(exchange, [process.host.name for process in live])]
+
+    def connect(self, exchange: Exchange, host: Host, *, raises: bool) -> Connection:
+        """Open a connection. `raises` says whether an exception after the response fails the test."""
+        sim, network = self.sim, self.sim.cluster.world.network
+        if not self.is_realistic:
+            return Connection(network, sim.timeline, self._client_machine, host, exchange)
+        sim.after_response.follow(exchange)
+        on_error = partial(sim.after_response.on_error, exchange) if raises else lambda error: None
+        return RealisticConnection(network, sim.timeline, self._client_machine, host, exchange, on_error)
 
     def notify(self) -> None:
         while self.waiting:

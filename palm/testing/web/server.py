@@ -32,7 +32,7 @@ class WebServer:
 
         Args:
             raise_server_exceptions: Whether an exception that escapes from the application is raised in the test. If
-                False, the test gets status 500 instead.
+                False, the test gets status 500 instead, and an exception after the response is ignored.
             **options: Arguments for `httpx.Client`, such as `headers` and `follow_redirects`. By default, there is no
                 timeout.
 

@@ -1,8 +1,9 @@
 """The httpx transports through which a test sends requests to simulated web processes.
 
 A request lasts until the application's call has returned, including its background tasks, as with Starlette's
-`TestClient`. It also waits for the faults that `explore` has injected to end, so that the test sees their full effect.
-Each operation is a generator that yields its waits, so that the blocking and the async transport share it.
+`TestClient`. With `realistic=True`, it lasts only until its response is complete. It also waits for the faults that
+`explore` has injected to end, so that the test sees their full effect. Each operation is a generator that yields its
+waits, so that the blocking and the async transport share it.
 """
 
 from __future__ import annotations
@@ -120,8 +121,11 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
         except BaseException:  # also when the test cancels its request
             self._disconnect()
             raise
-        status = exchange.status or httpx.codes.INTERNAL_SERVER_ERROR
-        return httpx.Response(status, headers=exchange.headers, stream=self)
+        return httpx.Response(self._status, headers=exchange.headers, stream=self)
+
+    @property
+    def _status(self) -> int:
+        return self._exchange.status or int(httpx.codes.INTERNAL_SERVER_ERROR)
 
     def __iter__(self) -> Iterator[bytes]:
         yield from self._read_ahead
@@ -146,10 +150,8 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
             yield from _await_start(pool)
         if not pool.live_processes():
             self._fail(NoProcess(f"{self._exchange.name} was not sent, because no process of {pool.name} is running"))
-        process = pool.take_turn()
-        self._connection = Connection(
-            self._sim.cluster.world.network, pool.client_machine, process.host, self._exchange
-        )
+        process = pool.take_turn(self._exchange)
+        self._connection = pool.connect(self._exchange, process.host, raises=self._raises)
         self._record(EntryKind.SENT)
         process.accept(self._connection)
 
@@ -157,14 +159,15 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
         """Return the next chunk of the body, or b"" at its end."""
         assert self._connection is not None, "the request has been sent"
         exchange = self._exchange
-        yield from self._wait_for(lambda: bool(exchange.chunks) or exchange.is_over)
+        yield from self._wait_for(lambda: bool(exchange.chunks) or exchange.is_answered or exchange.is_over)
         if exchange.chunks:
             return self._connection.read_chunk()
         if not self._has_ended:
             self._has_ended = True
             self._record_outcome()
             failure = self._take_failure()
-            yield _Wait(self._sim.is_settled, is_polled=True)
+            # A delay in the rest of a handler is meant to let the test's next requests overtake it.
+            yield _Wait(self._sim.is_settled_except_late_delays, is_polled=True)
             if failure is not None:
                 self._fail(failure)
         return b""
@@ -183,7 +186,7 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
             raise httpx.ReadTimeout(text) from TimeoutError()
 
     def _take_failure(self) -> BaseException | None:
-        """Return the error to raise for a call that has ended, if any."""
+        """Return the error to raise for a request that has ended, if any."""
         exchange, execution = self._exchange, self._exchange.execution
         # The traceback keeps the handler's connections open, and with them its locks.
         error, exchange.error = exchange.error, None
@@ -191,7 +194,13 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
             return RequestInterrupted(f"{exchange.lost_with} was killed before it finished {exchange.name}")
         has_failed = error is not None or exchange.status >= httpx.codes.INTERNAL_SERVER_ERROR
         if has_failed and execution is not None and self._sim.excuses_request(execution):
-            return RequestInterrupted(f"an injected fault made {exchange.name} fail with {execution.result}")
+            result = execution.result or exchange.status
+            return RequestInterrupted(f"an injected fault made {exchange.name} fail with {result}")
+        if error is not None and exchange.is_cut_off:
+            text = f"the server closed the connection before the end of its response to {exchange.name}"
+            broken = httpx.RemoteProtocolError(f"{text}: {describe_error(error)}")
+            broken.__cause__ = error
+            return mark_escaped(broken)
         if error is not None and self._raises:
             return mark_escaped(error)
         return None
@@ -199,17 +208,25 @@ class _Call(httpx.SyncByteStream, httpx.AsyncByteStream):
     def _disconnect(self) -> None:
         if self._connection is not None and not self._has_ended:
             self._has_ended = True
+            if self._exchange.status:
+                self._record_status()
             self._record(EntryKind.FAILED, "the client disconnected")
             self._connection.disconnect()
 
     def _record_outcome(self) -> None:
         exchange = self._exchange
+        if not exchange.lost_with:
+            self._record_status()
         if exchange.error is not None:
             self._record(EntryKind.FAILED, describe_error(exchange.error))
         elif exchange.lost_with:
             self._record(EntryKind.FAILED, f"{exchange.lost_with} was killed")
         else:
             self._record(EntryKind.DELIVERED)
+
+    def _record_status(self) -> None:
+        assert self._exchange.execution is not None, "the application has been called"
+        self._pool.responses.append((self._status, self._exchange.execution))
 
     def _record(self, kind: EntryKind, detail: str = "") -> None:
         self._sim.cluster.recorder.add(kind, sequence=self._exchange.number, detail=detail)
