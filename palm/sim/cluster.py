@@ -92,6 +92,8 @@ class SimInstance:
     """The number of child processes that the instance has started, across all restarts."""
     refused: NameTaken | StartFailed | None = None
     """The error that prevented the instance from starting, if any."""
+    reported: NameTaken | StartFailed | None = None
+    """The latest value of `refused` that has been raised in the test."""
     program: Program | None = None
     """The instance's latest process, if it does not run a PALM server."""
 

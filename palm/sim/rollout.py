@@ -38,6 +38,7 @@ class Rollout:
         self._on_replace = on_replace
         self._can_proceed = can_proceed
         self._error: Exception | None = None
+        self._failed: SimInstance | None = None
         self._kernel.spawn(self._replace_all(server, interval_ns), f"upgrade {server}")
 
     def wait(self, instances: int | None = None) -> None:
@@ -53,7 +54,8 @@ class Rollout:
         self._kernel.run_until(
             lambda: self.is_done or self._error is not None or (instances is not None and self.replaced >= instances)
         )
-        if self._error is not None:
+        if self._error is not None and self._failed is not None:
+            self._failed.reported = self._failed.refused
             raise self._error
 
     async def _replace_all(self, server: str, interval_ns: int) -> None:
@@ -67,6 +69,7 @@ class Rollout:
             await self._replace(instance)
             if instance.refused is not None:
                 self._error = StartFailed(f"the upgrade of {instance.name} failed: {instance.refused}")
+                self._failed = instance
                 return
             self.replaced += 1
         self.is_done = True

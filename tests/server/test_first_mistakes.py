@@ -131,6 +131,15 @@ def test_simulated_factory_needs_a_name() -> None:
         sim.serve(lambda: FirstSteps())
 
 
+@pytest.mark.parametrize("name", [None, "shop"])
+@pytest.mark.parametrize(
+    ("server", "remedy"), [(FirstSteps(), "pass its class"), (lambda environ, start_response: [], "sim.serve_web")]
+)
+def test_serving_an_object_or_a_web_application_names_the_remedy(server, remedy, name) -> None:
+    with Simulation() as sim, pytest.raises(BadRequest, match=remedy):
+        sim.serve(server, name=name)
+
+
 @pytest.mark.parametrize("suffix", IMAGES)
 def test_image_that_is_read_as_lines_names_the_format(suffix, client, tmp_path, caplog) -> None:
     (tmp_path / f"a.{suffix}").write_bytes(IMAGES[suffix])

@@ -7,7 +7,7 @@ import warnings
 
 import pytest
 
-from palm import RegisteredServer
+from palm import RegisteredServer, StartFailed
 from palm.cli.main import main
 from palm.testing import Simulation, WeakTestWarning
 from tests.support import forked
@@ -60,6 +60,17 @@ def test_instance_that_failed_to_start_is_named_with_its_cause(hook):
         sim.serve(server_failing_in(hook, {2}), instances=2)
         assert sim.client().call("echo.echo", b"a") == b"a"
     assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_failed_upgrade_gives_a_warning_only_if_the_test_has_not_received_its_error():
+    with warnings.catch_warnings(action="error", category=WeakTestWarning), Simulation() as sim:
+        sim.serve(server_failing_in("on_start", ()), instances=2)
+        with pytest.raises(StartFailed):
+            sim.upgrade("echo", server_failing_in("on_start", {1}))
+    with pytest.warns(WeakTestWarning, match=r"echo\[1\] failed to start"), Simulation() as sim:
+        sim.serve(server_failing_in("on_start", ()), instances=2)
+        sim.upgrade("echo", server_failing_in("on_start", {2}))
+        sim.run(30)
 
 
 def test_instance_that_was_started_again_or_crashed_gives_no_warning():

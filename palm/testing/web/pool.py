@@ -81,11 +81,13 @@ class ProcessPool:
     def is_starting(self) -> bool:
         return any(process.is_starting and not process.host.suspended for process in self._processes.values())
 
-    def start_failure(self) -> Exception | None:
-        """Return the reason why the application did not start, if no process has."""
+    def take_start_failure(self) -> Exception | None:
+        """Return the reason why the application did not start, if no process has. The caller must raise it."""
         instances = self.sim.cluster.instances[self.name]
         if any(instance.is_up for instance in instances):
             return None
+        for instance in instances:
+            instance.reported = instance.refused
         return next((instance.refused for instance in instances if instance.refused), None)
 
     def live_processes(self) -> list[WebProcess]:

@@ -246,7 +246,7 @@ def _await_start(pool: ProcessPool) -> _Steps[None]:
     if not pool.live_processes():
         yield _Wait(lambda: bool(pool.live_processes()) or pool.sim.is_settled(), is_polled=True)
         yield _Wait(lambda: not pool.is_starting)
-    if (failure := pool.start_failure()) is not None:
+    if (failure := pool.take_start_failure()) is not None:
         raise failure
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import httpx
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
@@ -179,7 +181,42 @@ def test_a_bad_network_neither_repeats_a_request_nor_garbles_its_response(sim):
     assert sim.count("handling") == 5
 
 
-def test_each_process_has_its_own_lifespan_and_state(sim):
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("realistic", [False, True])
+def test_a_wsgi_thread_keeps_its_context_variables_until_its_process_ends(seed, realistic):
+    zone = contextvars.ContextVar("zone", default="UTC")
+
+    def app(environ, start_response):
+        start_response("200 OK", [])
+        zone.set(environ["QUERY_STRING"] or zone.get())
+        return [zone.get().encode()]
+
+    with Simulation(seed=seed) as sim:
+        client = sim.serve_web(app, instances=2, realistic=realistic).client()
+        assert [client.get(path).text for path in ("/?Tokyo", "/", "/", "/")] == ["Tokyo", "UTC"] * 2
+        sim.restart("web[0]")
+        sim.run(1)
+        assert client.get("/").text == zone.get() == "UTC"
+
+
+def test_asgi_requests_share_neither_their_state_nor_their_context_variables(sim):
+    zone = contextvars.ContextVar("zone", default="UTC")
+    app = create_fastapi()
+
+    @app.get("/whoami")
+    async def whoami(request: Request, name: str = ""):
+        if name:
+            request.state.user = name
+            zone.set("Tokyo")
+        return [getattr(request.state, "user", "guest"), zone.get(), request.state.host]
+
+    client = sim.serve_web(app).client()
+    assert client.get("/whoami?name=ann").json() == ["ann", "Tokyo", "web[0]"]
+    assert client.get("/whoami").json() == ["guest", "UTC", "web[0]"]
+
+
+def test_each_process_has_its_own_lifespan_and_state(sim, monkeypatch):
+    monkeypatch.setattr("tests.testing.web.applications.visits", [])  # only `explore` resets a module's variables
     events = []
     app = create_fastapi(events)
     client = sim.serve_web(app, instances=2).client()
@@ -226,9 +263,12 @@ def test_a_failed_lifespan_names_its_cause():
         raise KeyError("DATABASE_URL")
         yield
 
-    with pytest.warns(WeakTestWarning, match=r"web\[0\] failed to start"), Simulation() as sim:
+    with warnings.catch_warnings(action="error", category=WeakTestWarning), Simulation() as sim:
         with pytest.raises(StartFailed, match="lifespan failed: KeyError: 'DATABASE_URL'"):
-            sim.serve_web(FastAPI(lifespan=lifespan)).client()
+            sim.serve_web(FastAPI(lifespan=lifespan), instances=2).client()
+    with pytest.warns(WeakTestWarning, match=r"web\[0\] failed to start"), Simulation() as sim:
+        sim.serve_web(FastAPI(lifespan=lifespan))
+        sim.run(1)
 
 
 def test_runs_with_one_seed_are_identical(create):
