@@ -67,14 +67,24 @@ class Response(Protocol):
 
 
 def is_asgi(app: Application) -> bool:
-    if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
+    if inspect.iscoroutinefunction(_called(app)) or inspect.iscoroutinefunction(type(app).__call__):
         return True
     required = [
         parameter
-        for parameter in inspect.signature(app).parameters.values()
+        for parameter in signature_of(app).parameters.values()
         if parameter.default is parameter.empty and parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
     ]
     return len(required) == 3
+
+
+def signature_of(app: Application) -> inspect.Signature:
+    return inspect.signature(_called(app))
+
+
+def _called(app: Any) -> Application:
+    # Sentry's middleware chooses its `__call__` for each object, and keeps it in a slot, where `inspect` does not look.
+    called: Application = app.__call__ if inspect.ismemberdescriptor(type(app).__call__) else app
+    return called
 
 
 def preview(body: bytes) -> str:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
 from palm.sim.cluster import Cluster
-from palm.sim.services.applications import Application, is_asgi
+from palm.sim.services.applications import Application, is_asgi, signature_of
 from palm.testing.web.pool import ProcessPool
 
 if TYPE_CHECKING:
@@ -78,7 +77,7 @@ def check_arguments(cluster: Cluster, app: object, name: str, instances: int) ->
 
 def _takes_no_request(app: Application) -> bool:
     try:
-        inspect.signature(app).bind(*[None] * (3 if is_asgi(app) else 2))
+        signature_of(app).bind(*[None] * (3 if is_asgi(app) else 2))
     except (TypeError, ValueError):  # the latter if it has no signature
         return True
     return False

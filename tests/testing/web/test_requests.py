@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 from fastapi import FastAPI, Request
+from sentry_sdk.integrations.asgi import SentryAsgiMiddleware
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
@@ -311,3 +312,9 @@ def test_real_threads_and_event_loops_are_refused_with_advice(sim):
         pool.submit(web.client().get, "/me").result()
     with pytest.raises(HarnessError, match="@explore"):
         asyncio.run(web.async_client().get("/me"))
+
+
+def test_an_application_inside_sentrys_middleware_has_a_lifespan_and_state_in_each_process(sim, monkeypatch):
+    monkeypatch.setattr("tests.testing.web.applications.visits", [])
+    client = sim.serve_web(SentryAsgiMiddleware(create_fastapi()), instances=2).client()
+    assert [client.post("/visits").json()[0] for _ in range(3)] == [1, 1, 2]
