@@ -11,18 +11,26 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 
 from palm.errors import BadRequest
-from palm.gateway.memory import Reservation
+from palm.gateway.live_share import LiveShare
 from palm.wire.gateway import encode_streamed_results
 
 WINDOW_RESULTS = 4_096
 WINDOW_BYTES = 2 << 20
 """The limits on the results that a client has not consumed yet. The last result may exceed them."""
 
+WINDOW_FACTOR = 4
+"""As streams multiply, the window shrinks to this multiple of the one towards the instance. It is the larger one,
+because the client may be far away, and results that have been sent take none of the gateway's memory.
+"""
+
 BATCH_BYTES = 1 << 16
 """The size at which a batch is sent, even if more results are ready."""
 
 TURN_BYTES = 1 << 19
-"""How much a stream queues before it waits for the socket, so that other calls are not behind a whole window."""
+"""How much a stream queues before it waits for the socket, so that other calls are not behind a whole window.
+
+A small window lowers this, because the queue is in the gateway's memory.
+"""
 
 
 class LiveWriter:
@@ -33,12 +41,12 @@ class LiveWriter:
         number: int,
         send: Callable[[bytes], None],
         wait_until_sent: Callable[[], Awaitable[None]],
-        reservation: Reservation,
+        share: LiveShare,
     ) -> None:
         self._number = number
         self._send = send
         self._wait_until_sent = wait_until_sent
-        self._reservation = reservation
+        self._share = share
         self._batch: list[bytes] = []
         self._batch_bytes = 0
         self._turn_bytes = 0
@@ -50,7 +58,6 @@ class LiveWriter:
 
     async def write(self, result: bytes) -> None:
         """Queue a result, and wait until there is room for another."""
-        self._reservation.hold_result(self._unread_bytes + len(result))
         if not self._batch:
             asyncio.get_running_loop().call_soon(self.flush)
         self._batch.append(result)
@@ -60,10 +67,11 @@ class LiveWriter:
         self._unread_bytes += len(result)
         if self._batch_bytes >= BATCH_BYTES:
             self.flush()
-        if self._turn_bytes >= TURN_BYTES:
+        if self._turn_bytes >= min(TURN_BYTES, self._share.window_bytes):
             self._turn_bytes = 0
             await self._wait_until_sent()
-        while self._unread_results >= WINDOW_RESULTS or self._unread_bytes >= WINDOW_BYTES:
+        window_bytes = min(WINDOW_BYTES, WINDOW_FACTOR * self._share.window_bytes)
+        while self._unread_results >= WINDOW_RESULTS or self._unread_bytes >= window_bytes:
             self._acknowledged.clear()
             await self._acknowledged.wait()
 
@@ -81,5 +89,4 @@ class LiveWriter:
             count, size_bytes = self._unacknowledged.popleft()
             self._unread_results -= count
             self._unread_bytes -= size_bytes
-        self._reservation.shrink(self._unread_bytes)
         self._acknowledged.set()

@@ -2,6 +2,8 @@
 
 Each request reserves memory before it buffers anything. If the memory budget is exhausted, the request waits, and the
 gateway stops reading from its connection. The request is rejected if no memory is released in time.
+
+Live streams can keep their memory for any time, so they are counted apart: see `palm.gateway.live_share`.
 """
 
 from __future__ import annotations
@@ -56,6 +58,11 @@ class MemoryBudget:
             raise BadRequest(f"--buffer-memory is {limit_bytes // MIB}; the minimum is {MIN_BUDGET_BYTES // MIB} (MiB)")
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
+        """The total of all reservations, which excludes live streams."""
+        self.live_limit_bytes = limit_bytes // 2
+        self.live_bytes = self.live_streams = 0
+        self._kept_bytes = max(limit_bytes - self.live_limit_bytes, MIN_BUDGET_BYTES * 3 // 4)
+        """The part that other requests keep, even if live streams exceed their share. The largest payload fits."""
         self._max_wait_s = max_wait_s
         self._jobs = 0
         self._waiters: dict[asyncio.Future[None], tuple[Reservation, int]] = {}
@@ -64,12 +71,23 @@ class MemoryBudget:
         """Return an empty reservation, which is released at the end of its `with` block."""
         return Reservation(self)
 
+    def hold_live(self, change_bytes: int) -> None:
+        """Count more memory for live streams, or less if the change is negative."""
+        self.live_bytes += change_bytes
+        if self._waiters and change_bytes < 0:
+            self._wake_waiters()
+
+    def _available_bytes(self) -> int:
+        """Return the limit on all reservations, which is the memory that live streams leave to them."""
+        return max(self.limit_bytes - self.live_bytes, self._kept_bytes)
+
     def _try_grow(self, reservation: Reservation, size_bytes: int) -> bool:
         # The task that reads a job's payloads can briefly outlive the request, so the reservation may be released.
         if size_bytes <= reservation.size_bytes or reservation._is_released:
             return True
         used_bytes = self.used_bytes + size_bytes - reservation.size_bytes
-        if used_bytes > (self.limit_bytes if size_bytes <= SMALL_BYTES else self.limit_bytes * 3 // 4):
+        available_bytes = self._available_bytes()
+        if used_bytes > (available_bytes if size_bytes <= SMALL_BYTES else available_bytes * 3 // 4):
             return False
         self.used_bytes, reservation.size_bytes = used_bytes, size_bytes
         return True
@@ -91,9 +109,12 @@ class MemoryBudget:
         reservation.size_bytes = size_bytes
         self.used_bytes += change
         if self._waiters and change < 0:
-            for granted, (waiter, wanted) in self._waiters.items():
-                if not granted.done() and self._try_grow(waiter, wanted):
-                    granted.set_result(None)
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        for granted, (waiter, wanted) in self._waiters.items():
+            if not granted.done() and self._try_grow(waiter, wanted):
+                granted.set_result(None)
 
     def _window_for_new_job(self) -> int:
         """Return the byte limit for a new job's messages in flight.
@@ -101,8 +122,9 @@ class MemoryBudget:
         The n-th concurrent job gets 1/(8n) of the memory budget. Once half of the budget is in use, new jobs get a much
         smaller limit.
         """
-        share = min(WINDOW_BYTES, self.limit_bytes // (8 * self._jobs))
-        if self.used_bytes + share > self.limit_bytes // 2:
+        available_bytes = self._available_bytes()
+        share = min(WINDOW_BYTES, available_bytes // (8 * self._jobs))
+        if self.used_bytes + share > available_bytes // 2:
             share = min(share // 8, SMALL_BYTES // 2)
         return max(share, MIN_WINDOW_BYTES)
 
@@ -131,8 +153,12 @@ class Reservation:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self._is_released = True
         self._budget._jobs -= self._is_job
+        self.release()
+
+    def release(self) -> None:
+        """Return all memory before the request has ended."""
+        self._is_released = True
         self._budget._resize(self, 0)
 
     async def reserve(self, payload_bytes: int) -> None:
@@ -177,6 +203,8 @@ class Reservation:
         requests then wait until enough memory has been released. Raises ResultDropped if total usage would exceed twice
         the budget.
         """
+        if self._is_released:  # a live stream counts its results itself
+            return
         budget, size_bytes = self._budget, self._fixed_bytes + result_bytes
         if size_bytes > SMALL_BYTES and budget.used_bytes + size_bytes - self.size_bytes > 2 * budget.limit_bytes:
             raise ResultDropped(

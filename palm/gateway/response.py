@@ -134,6 +134,7 @@ class ResponseStream:
                 self._batch, self._batch_bytes = [], 0
                 self._is_writable.set()
                 await _write_in_slices(self.response, data, None)
+                del data  # an idle stream must not keep its last result
         finally:
             self._is_writable.set()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from functools import partial
 
 from aiohttp import WSCloseCode, WSMsgType, web
@@ -17,6 +17,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
 from palm.gateway.guard import granted_scopes
 from palm.gateway.headers import TRACE_HEADERS, HeaderItems
+from palm.gateway.live_share import LiveShare
 from palm.gateway.live_streams import LiveWriter
 from palm.gateway.memory import SMALL_BYTES, MemoryBudget, Reservation
 from palm.gateway.problems import INTERNAL_ERROR, log, release_frames
@@ -210,24 +211,29 @@ class Connection:
 
     async def _run_stream(self, number: int, begin: wire.Begin, payload: bytes, reservation: Reservation) -> None:
         runner, results = self._client.submit_call(begin, payload)
-        if not begin.again:  # otherwise a live stream only fails
-            runner.when_live(partial(self._on_live, number, reservation))
+        share = LiveShare(self._memory, reservation, runner, len(payload), partial(self._on_live, number))
         try:
-            async with aclosing(results):
-                async for result in results:
-                    if (writer := self._live_streams.get(number)) is not None:
-                        await writer.write(result)
-                        continue
-                    reservation.hold_result(len(result))
-                    self._outgoing.put_nowait(wire.encode_streamed_results(number, [result]))
-                    if len(result) > SMALL_BYTES or self._outgoing.qsize() > _MAX_QUEUED_RESULTS:
-                        await self._wait_until_sent()
+            with nullcontext() if begin.again else share:  # a live stream that is sent again only fails
+                async with aclosing(results):
+                    async for result in results:
+                        if share.is_open:
+                            await self._live_streams[number].write(result)
+                            share.on_sent(result)
+                        else:
+                            await self._send_ordinary_result(number, result, reservation)
+                        del result  # an idle stream must not keep its last result
         finally:
             if (writer := self._live_streams.pop(number, None)) is not None:
                 writer.flush()  # the last results precede the end, or the error
 
-    def _on_live(self, number: int, reservation: Reservation) -> None:
-        self._live_streams[number] = LiveWriter(number, self._outgoing.put_nowait, self._wait_until_sent, reservation)
+    async def _send_ordinary_result(self, number: int, result: bytes, reservation: Reservation) -> None:
+        reservation.hold_result(len(result))
+        self._outgoing.put_nowait(wire.encode_streamed_results(number, [result]))
+        if len(result) > SMALL_BYTES or self._outgoing.qsize() > _MAX_QUEUED_RESULTS:
+            await self._wait_until_sent()
+
+    def _on_live(self, number: int, share: LiveShare) -> None:
+        self._live_streams[number] = LiveWriter(number, self._outgoing.put_nowait, self._wait_until_sent, share)
         self._outgoing.put_nowait(wire.encode_live(number))
         if self._keepalive is None:
             self._keep_alive()

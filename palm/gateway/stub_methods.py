@@ -15,9 +15,11 @@ from palm.core.route import Stage
 from palm.core.text.names import is_name
 from palm.errors import PalmError, WaitTimeout
 from palm.gateway.drain import Drain
+from palm.gateway.live_share import LiveShare
 from palm.gateway.remote import RemoteClient
 from palm.messaging.jobs.async_results import AsyncResults
 from palm.messaging.jobs.job import runner_of
+from palm.messaging.jobs.runner import JobRunner
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.wire.gateway import SERVICE
 
@@ -64,10 +66,11 @@ async def run_method(
     time_left_s: Callable[[], float | None],
     headers: dict[str, str] | None,
     affinity: str | None,
+    share_of: Callable[[JobRunner], LiveShare],
 ) -> AsyncGenerator[bytes]:
     """Call the method's function, and yield the messages of its response.
 
-    `time_left_s` returns the time until the call's gRPC deadline, if any.
+    `time_left_s` returns the time until the call's gRPC deadline, if any. `share_of` returns a stream's memory.
     """
     if not client.known_instances(method.server):
         # The names and types of the functions are known only once the server has been found.
@@ -84,9 +87,12 @@ async def run_method(
             return
         has_results = False
         async with aclosing(client.stream(str(stage), payload, **options)) as results:
-            while (result := await _next_result(results, drain)) is not None:
-                has_results = True
-                yield result
+            with share_of(runner_of(results.job)) as share:
+                while (result := await _next_result(results, drain)) is not None:
+                    has_results = True
+                    yield result
+                    share.on_sent(result)
+                    del result  # an idle stream must not keep its last result
         if declared.is_optional and not has_results:  # such as a `void` method in Java
             yield b""
     except PalmError as error:

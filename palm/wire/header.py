@@ -46,6 +46,7 @@ def encode_header(header: Header) -> bytes:
         form=header.form,
         early=header.early,
         live=header.live,
+        live_window_bytes=header.live_window_bytes,
         urgency=header.effective_priority,
         metadata=header.metadata,
         caller=header.caller[:MAX_CALLER_LENGTH],
@@ -103,4 +104,5 @@ def decode_header(raw: bytes) -> Header:
         message.caller,
         message.overtime_s if message.HasField("overtime_s") else None,
         message.live,
+        message.live_window_bytes,
     )

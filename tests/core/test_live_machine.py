@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -30,6 +30,7 @@ from palm.core.event import (
     JobSpec,
     LinkClosed,
     LiveCutDue,
+    LiveLimited,
     LiveRead,
     LiveYielded,
     Offered,
@@ -37,13 +38,10 @@ from palm.core.event import (
     SourceEnded,
     Tick,
 )
-from palm.core.live.limits import (
-    FIRST_WINDOW_BYTES,
-    FIRST_WINDOW_RESULTS,
-    MAX_WINDOW_BYTES,
-    MAX_WINDOW_RESULTS,
-)
-from palm.core.message import Instance, Peer, Status
+from palm.core.live.limits import BYTES_PER_RESULT, MAX_WINDOW_BYTES, MAX_WINDOW_RESULTS, first_window
+from palm.core.live.receiver import LiveReceiver
+from palm.core.live.sender import LiveSender
+from palm.core.message import Instance, JobId, Peer, Status
 from palm.core.route import Stage
 from palm.core.server.live_streams import MAX_IN_TRANSIT_BYTES
 from palm.core.server.node import ServerNode
@@ -59,6 +57,8 @@ MAX_LOSSY_NS = 15_000 * MS
 
 STREAMS = st.integers(0, 2)
 FRAMES = st.integers(0, 7)
+LIMITS = st.sampled_from([0, 32 << 10, 1 << 20])
+"""A gateway's limits on its windows. Other clients have none."""
 
 
 class Result(bytes):
@@ -76,8 +76,11 @@ class Stream:
     invoke_id: int | None = None
     yielded: list[Result] = field(default_factory=list)
     yielded_bytes: int = 0
-    max_results: int = FIRST_WINDOW_RESULTS
-    max_bytes: int = FIRST_WINDOW_BYTES
+    max_results: int = 0
+    max_bytes: int = 0
+    allowed_results: int = 0
+    allowed_bytes: int = 0
+    """The most that the reader has ever allowed the generator to yield, by its limits at the time."""
     is_running: bool = False
     is_abandoned: bool = False
     received: list[bytes] = field(default_factory=list)
@@ -100,7 +103,8 @@ class LiveStreamsModel(RuleBasedStateMachine):
         self.server = ServerNode(peer=SERVER, server="feed", functions=["prices"], live=["prices"])
         self.network: list[tuple[Peer, Send | SendControl]] = []
         self.streams: list[Stream] = []
-        self.is_stopping = False
+        self.is_stopping = self.ignores_first_limit = False
+        self.limit_bytes = 0
         names = ("prices",)
         features = {"once": names, "live": names, "slots": (0,), "confirms_parts": True}
         record = Instance(server="feed", peer=SERVER, address="sim://feed:1", functions=names, **features)
@@ -118,12 +122,15 @@ class LiveStreamsModel(RuleBasedStateMachine):
             case Send() | SendControl():
                 self.network.append((peer, effect))
             case Demand() if not self.client.jobs[effect.number].sent:
+                self.post(CLIENT, LiveLimited(effect.number, self.limit_bytes))
+                self.allow(self.streams[effect.number - 1], 0 if self.ignores_first_limit else self.limit_bytes)
                 self.post(CLIENT, Offered(effect.number, [b""], withheld=effect.count - 1))
                 self.post(CLIENT, SourceEnded(effect.number))
             case Invoke():
                 stream = self.streams[effect.batch.header.job.number - 1]
                 assert stream.invoke_id is None, "the generator has started twice"
                 stream.invoke_id, stream.is_running = effect.invoke_id, True
+                stream.max_results, stream.max_bytes = first_window(effect.batch.header.live_window_bytes)
                 self.post(SERVER, LiveYielded(effect.invoke_id, []))
             case AllowResults():
                 [stream] = (stream for stream in self.streams if stream.invoke_id == effect.invoke_id)
@@ -148,7 +155,10 @@ class LiveStreamsModel(RuleBasedStateMachine):
 
     def arrive(self, sender: Peer, frame: Send | SendControl) -> None:
         if isinstance(frame, Send):
-            self.post(frame.peer, BatchReceived(sender, copy(frame.batch)))
+            batch = copy(frame.batch)
+            if self.ignores_first_limit:  # as an instance of 0.11.0 does
+                batch.header = replace(batch.header, live_window_bytes=0)
+            self.post(frame.peer, BatchReceived(sender, batch))
             return
         if isinstance(frame.control, LiveResults) and frame.control.results and frame.control.resends:
             reach("results after a resend")
@@ -165,6 +175,11 @@ class LiveStreamsModel(RuleBasedStateMachine):
     def stream(self, index: int) -> Stream:
         return self.streams[index % len(self.streams)]
 
+    def allow(self, stream: Stream, limit_bytes: int) -> None:
+        results = min(limit_bytes // BYTES_PER_RESULT or MAX_WINDOW_RESULTS, MAX_WINDOW_RESULTS)
+        stream.allowed_results = max(stream.allowed_results + 1, stream.read + results)  # one shows the new limit
+        stream.allowed_bytes = max(stream.allowed_bytes, stream.read_bytes + (limit_bytes or MAX_WINDOW_BYTES))
+
     def end_generator(self, stream: Stream) -> None:
         if stream.is_running:
             stream.is_running = False
@@ -173,9 +188,14 @@ class LiveStreamsModel(RuleBasedStateMachine):
     # -- readers and generators ---------------------------------------------------------------------------------------
 
     @initialize(
-        count=st.sampled_from([5, 1]), size=st.sampled_from([LARGEST, 400_000, 9]), may_end_streams=st.booleans()
+        count=st.sampled_from([5, 1]),
+        size=st.sampled_from([LARGEST, 400_000, 9]),
+        may_end_streams=st.booleans(),
+        limit_bytes=LIMITS,
+        is_released=st.booleans(),
     )
-    def connect(self, count: int, size: int, may_end_streams: bool) -> None:
+    def connect(self, count: int, size: int, may_end_streams: bool, limit_bytes: int, is_released: bool) -> None:
+        self.limit_bytes, self.ignores_first_limit = limit_bytes, is_released
         self.may_end_streams = may_end_streams  # otherwise few streams would last until the final check
         for _ in range(count):
             self.open()
@@ -208,6 +228,10 @@ class LiveStreamsModel(RuleBasedStateMachine):
         for index in range(len(self.streams)):
             self.produce(index, MAX_WINDOW_RESULTS, size)
 
+    @rule(limit_bytes=LIMITS)
+    def limit_windows(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+
     @rule(index=STREAMS, groups=st.sampled_from([1, 100]))
     def read(self, index: int, groups: int) -> None:
         stream = self.stream(index)
@@ -215,7 +239,10 @@ class LiveStreamsModel(RuleBasedStateMachine):
             results = stream.unread.popleft()
             stream.read += len(results)
             stream.read_bytes += sum(map(len, results))
-            self.post(CLIENT, LiveRead(stream.number, len(results), sum(map(len, results))))
+            if self.limit_bytes and stream.read_bytes + self.limit_bytes < stream.max_bytes:
+                reach("a window that shrinks")
+            self.allow(stream, self.limit_bytes)
+            self.post(CLIENT, LiveRead(stream.number, len(results), sum(map(len, results)), self.limit_bytes))
 
     @rule(index=STREAMS)
     def finish(self, index: int) -> None:
@@ -308,6 +335,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
         for stream in self.streams:
             assert stream.max_results <= stream.read + MAX_WINDOW_RESULTS
             assert stream.max_bytes <= stream.read_bytes + MAX_WINDOW_BYTES
+            assert stream.max_results <= stream.allowed_results and stream.max_bytes <= stream.allowed_bytes
 
     @invariant()
     def data_in_transit_is_bounded(self) -> None:
@@ -359,6 +387,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
 
 @pytest.mark.reaches(
     "a full window",
+    "a window that shrinks",
     "results after a resend",
     "a repeated report",
     "an end with results in transit",
@@ -368,3 +397,17 @@ class TestLiveStreams(LiveStreamsModel.TestCase):
     settings = settings(
         max_examples=3_000 if ALL else 80, stateful_step_count=40, suppress_health_check=list(HealthCheck)
     )
+
+
+def test_report_that_raises_only_the_limit_in_bytes_awaits_confirmation() -> None:
+    """After the window has shrunk, the old limit in results is still ahead. An earlier probe must not confirm this."""
+    job = JobId(CLIENT, 1, 1)
+    sender, receiver = LiveSender(job, 0), LiveReceiver(job, 0)
+    sender.add([bytes(LARGEST)])
+    receiver.on_frame(sender.send_next())
+    receiver.on_read(1, LARGEST, 32 << 10)
+    receiver.on_frame(sender.probe())
+    assert not receiver.is_confirmed
+    sender.on_report(receiver.report())
+    receiver.on_frame(sender.probe())
+    assert receiver.is_confirmed and sender.max_bytes == LARGEST + (32 << 10)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from pathlib import Path
 
@@ -10,6 +11,8 @@ import palm
 
 
 class Ticker(palm.RegisteredServer):
+    floods = flooded_bytes = 0
+
     @palm.function(live=True)
     async def numbers(self, message):
         """Yield COUNT numbers, padded to SIZE bytes, and then `return`, `raise`, `answer` with a 409, or `wait`."""
@@ -28,6 +31,17 @@ class Ticker(palm.RegisteredServer):
                     await asyncio.Event().wait()
             finally:
                 log.write(b")")
+
+    @palm.function(live=True, concurrency=2_000)
+    async def flood(self, message):
+        """Yield numbers forever, padded to the given size."""
+        self.floods += 1
+        for number in itertools.count():
+            self.flooded_bytes += int(message)
+            yield (b"%d" % number).ljust(int(message))
+
+    async def progress(self, message):
+        return b"%d %d" % (self.floods, self.flooded_bytes)
 
     def ordinary(self, message):
         yield b"0"

@@ -6,13 +6,13 @@ sends the message again, and does not ask for it either, so an idle stream costs
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Callable
 
 from palm.core.client.jobs import JobState
 from palm.core.control import LiveResults
 from palm.core.effect import DeliverLive, Effect, SendControl
-from palm.core.event import LiveRead
+from palm.core.event import LiveLimited, LiveRead
 from palm.core.live.receiver import LiveReceiver
 from palm.core.live.reminders import Reminders
 from palm.core.message import Peer
@@ -63,11 +63,15 @@ class LiveStreams:
             effects.append(SendControl(peer, receiver.report()))
         return effects
 
+    def on_limited(self, event: LiveLimited) -> None:
+        if (job := self._jobs.get(event.number)) is not None:
+            job.header = replace(job.header, live_window_bytes=event.limit_bytes)
+
     def on_read(self, event: LiveRead, now: int) -> list[Effect]:
         stream = self._streams.get(event.number)
         if stream is None or not stream.job.open_messages:
             return []
-        stream.receiver.on_read(event.count, event.size_bytes)
+        stream.receiver.on_read(event.count, event.size_bytes, event.limit_bytes)
         self._reminders.restart(stream, now)
         return [SendControl(stream.link.instance.peer, stream.receiver.report())]
 
@@ -111,5 +115,5 @@ class LiveStreams:
             return None
         job.has_live_begun = True
         job.timeouts.suspend(flight, now)
-        stream = self._streams[number] = _Stream(job, flight.link, LiveReceiver(job.id))
+        stream = self._streams[number] = _Stream(job, flight.link, LiveReceiver(job.id, job.header.live_window_bytes))
         return stream

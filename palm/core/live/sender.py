@@ -9,7 +9,7 @@ from typing import NamedTuple, Sequence
 
 from palm.core.control import LiveReport, LiveResults
 from palm.core.identity import JobId
-from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS, MAX_FRAME_BYTES, MAX_FRAME_RESULTS
+from palm.core.live.limits import MAX_FRAME_BYTES, MAX_FRAME_RESULTS, first_window
 
 
 class _Frame(NamedTuple):
@@ -25,11 +25,10 @@ class LiveSender:
     which arrives behind all earlier frames, so the client can tell whether any of them was lost.
     """
 
-    def __init__(self, job: JobId) -> None:
+    def __init__(self, job: JobId, limit_bytes: int) -> None:
         self.job = job
-        self.max_results = FIRST_WINDOW_RESULTS
-        self.max_bytes = FIRST_WINDOW_BYTES
-        """The generator must wait once its results, counted from the first, reach this or `max_results`."""
+        self.max_results, self.max_bytes = first_window(limit_bytes)
+        """The generator must wait once its results, counted from the first, reach either of these."""
         self.in_transit_bytes = 0
         """The size of the results that were sent, and that the client has not confirmed."""
         self._unsent: deque[_Frame] = deque()

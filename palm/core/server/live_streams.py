@@ -159,7 +159,7 @@ class LiveStreams:
             return None
         stream = self._find(job)
         if stream is None:
-            stream = _Stream(LiveSender(job), invoke_id, accepted)
+            stream = _Stream(LiveSender(job, accepted.header.live_window_bytes), invoke_id, accepted)
             self._in_flight.live.add(invoke_id)
             self.clients.setdefault(job.client, _Client()).streams[job] = stream
         return stream

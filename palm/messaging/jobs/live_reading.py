@@ -4,11 +4,24 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from typing import Protocol
 
 from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS
 from palm.errors import ClientClosed
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
+
+
+class LivePacer(Protocol):
+    """A reader that limits its stream's windows, and calls `JobRunner.report_live_read` itself. The gateway does so,
+    because its streams share a budget.
+    """
+
+    window_bytes: int
+    """The limit on the first window."""
+
+    def on_received(self, results: tuple[bytes, ...]) -> None:
+        """Called on the I/O thread when results have arrived."""
 
 
 class LiveReading:

@@ -19,7 +19,7 @@ from palm.messaging.jobs.failure_log import FailureLog, log_job_error
 from palm.messaging.jobs.job_counts import JobCounts
 from palm.messaging.jobs.job_dead_letters import JobDeadLetters
 from palm.messaging.jobs.list_feed import ListFeed
-from palm.messaging.jobs.live_reading import LiveReading
+from palm.messaging.jobs.live_reading import LivePacer, LiveReading
 from palm.messaging.jobs.payload_encoder import PayloadEncoder
 from palm.messaging.jobs.result_buffer import (
     Chunk,
@@ -150,6 +150,8 @@ class JobRunner:
         self.is_live = False
         """Whether the job is a live stream. This is set before the first result or error is delivered."""
         self._on_live: Callable[[], None] | None = None
+        self.live_pacer: LivePacer | None = None
+        """Sets the windows of a live stream in place of this client. Assign it in the callback of `when_live`."""
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
 
@@ -168,9 +170,12 @@ class JobRunner:
             self.spec.overtime_s = STREAM_OVERTIME_S
             self.spec.deadline = int((origin.patience_s + STREAM_OVERTIME_S) * 1e9)
 
-    def when_live(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the job is known to be a live stream, before its first result. Use on the I/O thread."""
-        if self.is_live:
+    def when_live(self, callback: Callable[[], None] | None) -> None:
+        """Call `callback` once the job is known to be a live stream, before its first result. Use on the I/O thread.
+
+        None removes the callback.
+        """
+        if self.is_live and callback is not None:
             callback()
         else:
             self._on_live = callback
@@ -279,7 +284,7 @@ class JobRunner:
     # -- reading and encoding the payloads ----------------------------------------------------------------------------
 
     def demand(self, count: int, until_bytes: int) -> None:
-        if self.has_ended:
+        if self.has_ended or self._source_error is not None:
             return
         if self.reduces and self.engine is not None and self.number is not None:
             self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
@@ -321,6 +326,8 @@ class JobRunner:
             if self.payloads.by_sequence is not None and not self._consumer.is_chosen:
                 self._consumer.kept_bytes += sum(map(len, payloads))
             metadata = None if self._message_metadata is None else self._message_metadata(sequences)
+            if self.live_pacer is not None:
+                self.engine.limit_first_live_window(self.number, self.live_pacer.window_bytes)
             self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
 
     def _source_ended(self, error: BaseException | None) -> None:
@@ -408,10 +415,18 @@ class JobRunner:
         assert self._world is not None and self.engine is not None and self.number is not None, "the job is open"
         if self._failure_log is not None:
             return
-        if self.buffer.on_live_taken is None:
-            self._note_if_live()
+        self._note_if_live()
+        if self.live_pacer is not None:
+            self.live_pacer.on_received(results)
+        elif self.buffer.on_live_taken is None:
             self.buffer.on_live_taken = LiveReading(self._world, self.engine, self.number).on_taken
         self._put(([0], [PartialResults(results)], [Status.MANY]))
+
+    def report_live_read(self, count: int, size_bytes: int, limit_bytes: int) -> None:
+        """For a `live_pacer`, report more results as read, and open a window of at most `limit_bytes`."""
+        assert self._world is not None and self.engine is not None and self.number is not None, "the job is open"
+        with suppress(ClientClosed):  # the window no longer matters
+            self._world.submit(partial(self.engine.report_live_read, self.number, count, size_bytes, limit_bytes))
 
     def _note_if_live(self) -> None:
         if self.is_live or not self.spec.accepts_live or self.engine is None or self.number is None:

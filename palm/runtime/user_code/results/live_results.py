@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from palm.core.effect import AllowResults, Invoke
 from palm.core.event import Finished, LiveYielded
-from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS, MAX_FRAME_BYTES
+from palm.core.live.limits import MAX_FRAME_BYTES, first_window
 from palm.core.message import JobId, Status
 from palm.errors import JobCancelled
 from palm.ports.host import Host, Timer
@@ -115,7 +115,7 @@ class _Outlet:
         """Whether the event loop will look at `_pending` without being asked again."""
 
         # Written on the event loop.
-        self.max_results, self.max_bytes = FIRST_WINDOW_RESULTS, FIRST_WINDOW_BYTES
+        self.max_results, self.max_bytes = first_window(effect.batch.header.live_window_bytes)
         self.expiry: Timer | None = None
         self._is_closed = False
         self._next_frame_at = 0

@@ -1,0 +1,116 @@
+"""Keeps the live streams of paused readers from filling the gateway's memory, over HTTP, WebSocket and gRPC.
+
+A reader may pause forever, and its stream is never ended for that. Its generator then fills the stream's window, and a
+window that has been granted cannot be taken back. So each window is sized for the number of open streams, and new
+streams are refused while the results that have arrived fill the streams' share of the budget.
+
+Windows are not reserved in advance, because most feeds are idle, and never fill theirs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Self
+
+from palm.core.live.limits import MAX_WINDOW_BYTES, first_window
+from palm.errors import Overloaded
+from palm.gateway.memory import KIB, MIB, REQUEST_BYTES, MemoryBudget, Reservation
+from palm.messaging.jobs.runner import JobRunner
+
+STREAM_BYTES = REQUEST_BYTES // 2
+"""The fixed cost of a stream. With it, the share admits as many idle streams as the whole budget admits calls."""
+
+WINDOW_DIVISOR = 12
+"""With n streams open, a window is 1/(12n) of the share. Each stream has seen at least the older ones, so the windows
+total at most a harmonic series. For a thousand streams and the default budget, that is three quarters of the share.
+"""
+
+MIN_WINDOW_BYTES = 32 * KIB
+"""A smaller window would cost a round trip to the instance for every few results."""
+
+
+class LiveShare:
+    """One stream's part of the budget, which it returns at the end of the `with` block.
+
+    It does nothing unless the stream turns out to be live. It then takes over from the request's `reservation`, and
+    calls `on_start`, or fails the stream with `Overloaded` before its message is sent.
+    """
+
+    def __init__(
+        self,
+        budget: MemoryBudget,
+        reservation: Reservation,
+        runner: JobRunner,
+        payload_bytes: int,
+        on_start: Callable[[LiveShare], None] = lambda share: None,
+    ) -> None:
+        self.is_open = False
+        self.window_bytes = 0
+        self._budget = budget
+        self._reservation = reservation
+        self._runner = runner
+        self._fixed_bytes = STREAM_BYTES + payload_bytes  # the job keeps its payload
+        self._on_start = on_start
+        self._held_bytes = 0
+        self._unreported = self._unreported_bytes = 0
+        self._report_at = self._report_at_bytes = 0
+
+    def __enter__(self) -> Self:
+        self._runner.when_live(self._start)
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self.is_open:
+            self._budget.live_streams -= 1
+            self._hold(-self._held_bytes)
+        self.is_open = False
+        # Break the reference cycles through the job, so that its payload and results are freed at once.
+        self._runner.live_pacer = None
+        self._runner.when_live(None)
+
+    def on_received(self, results: tuple[bytes, ...]) -> None:
+        self._hold(sum(map(len, results)))
+
+    def on_sent(self, result: bytes) -> None:
+        """Record that the reader's connection has taken a result, which makes room for more."""
+        if not self.is_open:
+            return
+        self._hold(-len(result))
+        self._unreported += 1
+        self._unreported_bytes += len(result)
+        if self._unreported >= self._report_at or self._unreported_bytes >= self._report_at_bytes:
+            self._resize_window()
+            self._runner.report_live_read(self._unreported, self._unreported_bytes, self.window_bytes)
+            self._unreported = self._unreported_bytes = 0
+
+    def _start(self) -> None:
+        budget = self._budget
+        # If a deploy adds `live=True`, a stream can turn out to be live after its generator has started.
+        if budget.live_bytes >= budget.live_limit_bytes and not self._runner.ledger.sent:
+            self._runner.fail_source(_share_is_full(budget))
+            return
+        self.is_open = True
+        budget.live_streams += 1
+        self._hold(self._fixed_bytes)
+        self._reservation.release()
+        self._resize_window()
+        self._runner.live_pacer = self
+        self._on_start(self)
+
+    def _hold(self, change_bytes: int) -> None:
+        self._held_bytes += change_bytes
+        self._budget.hold_live(change_bytes)
+
+    def _resize_window(self) -> None:
+        fair_bytes = self._budget.live_limit_bytes // (WINDOW_DIVISOR * self._budget.live_streams)
+        self.window_bytes = min(max(fair_bytes, MIN_WINDOW_BYTES), MAX_WINDOW_BYTES)
+        # A report is due after a quarter of the window, so the generator never waits for a reader that has caught up.
+        results, size_bytes = first_window(self.window_bytes)
+        self._report_at, self._report_at_bytes = results // 4, size_bytes // 4
+
+
+def _share_is_full(budget: MemoryBudget) -> Overloaded:
+    return Overloaded(
+        f"the gateway's {budget.live_limit_bytes // MIB} MiB for live streams are in use by {budget.live_streams} of "
+        "them, whose readers may have paused: retry later, or raise its --buffer-memory"
+    )

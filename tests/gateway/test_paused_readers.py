@@ -1,0 +1,196 @@
+"""Readers that pause their live streams hold up only themselves, over each of the gateway's protocols."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import grpc.aio
+import pytest
+from aiohttp import ClientSession, TCPConnector
+
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.errors import Overloaded
+from palm.gateway.memory import KIB, MIB, MemoryBudget
+from palm.wire import gateway_pb2 as pb
+from tests.gateway.conftest import Served, gateway
+from tests.gateway.test_grpc import address
+from tests.gateway.test_live_streams import TICKER, post
+from tests.gateway.test_memory import memory_mib
+from tests.gateway.test_stream import connected
+from tests.support.aio import in_loop
+from tests.support.cluster import cluster
+
+
+@pytest.fixture(scope="module")
+def served() -> Iterator[Served]:
+    with cluster() as made:
+        made.serve()
+        made.serve(script=TICKER)
+        yield gateway(made, "--grpc-port", "0")
+
+
+@pytest.fixture
+def small(served: Served) -> Iterator[Served]:
+    """A gateway with 32 MiB for live streams."""
+    started = gateway(served.cluster, "--grpc-port", "0", "--buffer-memory", "64")
+    yield started
+    started.gateway.kill()
+
+
+@asynccontextmanager
+async def over_http(served: Served):
+    """Yield a function that makes a reader of `ticker.flood`. A reader yields numbers, or raises Overloaded."""
+
+    def small_socket(info) -> socket.socket:
+        made = socket.socket(*info[:3])
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KIB)
+        return made
+
+    async def read(size: int) -> AsyncIterator[int]:
+        async with http.post(f"{served.url}/stream/ticker.flood", data=str(size), headers=text) as response:
+            if response.status != 200:
+                assert (response.status, response.headers["Retry-After"]) == (503, "1")
+                raise Overloaded(json.loads(await response.read())["detail"])
+            while True:
+                yield int((await response.content.readexactly(size))[:20])
+
+    text = {"Accept": "text/plain"}
+    async with ClientSession(connector=TCPConnector(limit=0, socket_factory=small_socket)) as http:
+        yield read
+
+
+@asynccontextmanager
+async def over_websocket(served: Served):
+    inboxes: dict[int, asyncio.Queue[pb.Down]] = defaultdict(asyncio.Queue)
+
+    async def receive() -> None:
+        while True:
+            down = await client.receive()
+            inboxes[down.job].put_nowait(down)
+
+    async def read(size: int) -> AsyncIterator[int]:
+        inbox = inboxes[job := len(inboxes) + 1]
+        begin = pb.Begin(route=["ticker.flood"], call=True, stream=True, accepts_live=True)
+        await client.send(job, begin=begin, payload=[b"%d" % size])
+        while not (down := await inbox.get()).over:
+            for result in down.payload:
+                yield int(result[:20])
+            if down.payload:
+                await client.send(job, taken=1)
+        assert (down.error.name, down.error.definite) == ("Overloaded", True)
+        raise Overloaded(down.error.text)
+
+    async with connected(served) as client:
+        receiving = asyncio.create_task(receive())
+        yield read
+        receiving.cancel()
+
+
+@asynccontextmanager
+async def over_grpc(served: Served):
+    async def read(size: int) -> AsyncIterator[int]:
+        try:
+            async for result in channel.unary_stream("/Ticker/Flood")(b"%d" % size):
+                yield int(result[:20])
+        except grpc.aio.AioRpcError as error:
+            assert error.code() == grpc.StatusCode.UNAVAILABLE
+            raise Overloaded(error.details()) from None
+
+    options = [("grpc.enable_http_proxy", 0), ("grpc.http2.bdp_probe", 0), ("grpc.max_receive_message_length", -1)]
+    async with grpc.aio.insecure_channel(address(served), options) as channel:
+        yield read
+
+
+each_protocol = pytest.mark.parametrize("protocol", [over_websocket, over_http, over_grpc])
+
+
+def progress(served: Served) -> list[int]:
+    """Return how many generators have started, and how many bytes they have yielded."""
+    return list(map(int, post(served, "/call/ticker.progress", "").read().split()))
+
+
+async def until_stalled(served: Served) -> None:
+    before = None
+    while before != (before := progress(served)):
+        await asyncio.sleep(0.5)
+
+
+async def assert_continues(reader: AsyncIterator[int], count: int, first: int = 1) -> None:
+    assert [await anext(reader) for _ in range(count)] == list(range(first, first + count))
+
+
+@each_protocol
+@in_loop
+async def test_windows_shrink_so_that_paused_readers_leave_room_for_all(small: Served, protocol) -> None:
+    """The streams open at the same moment, and their full windows would be twelve times their share."""
+    async with protocol(small) as read:
+        before_mib = memory_mib(small, "VmRSS")
+        paused = [read(64 * KIB) for _ in range(100)]
+        assert await asyncio.gather(*map(anext, paused)) == [0] * 100
+        await until_stalled(small)
+        assert memory_mib(small, "VmHWM") - before_mib < 128
+        await assert_continues(read(64 * KIB), 200, first=0)
+        for reader in paused[0], paused[-1]:
+            await assert_continues(reader, 200)
+
+
+@each_protocol
+@in_loop
+async def test_full_share_refuses_only_new_live_streams(small: Served, protocol) -> None:
+    """Their generators do not start. Open streams are not ended, although together they exceed twice the budget."""
+    async with AsyncExitStack() as leaving:
+        read = await leaving.enter_async_context(protocol(small))
+        paused = [read(8 * MIB) for _ in range(17)]
+        first_results = await asyncio.gather(*map(anext, paused), return_exceptions=True)
+        assert all(result == 0 or isinstance(result, Overloaded) for result in first_results)
+        await until_stalled(small)
+        started, _ = progress(small)
+        with pytest.raises(Overloaded, match="live streams.*--buffer-memory"):
+            await anext(read(20))
+        assert progress(small)[0] == started
+        assert post(small, "/call/letters.pid", "x" * (30 * MIB)).status == 200
+        assert post(small, "/job/letters.shout", "a", {"Accept": "text/plain"}).read() == b"A\n"
+        assert post(small, "/stream/ticker.ordinary", "0").read() == b'{"text":"0"}\n'
+        await assert_continues(paused[first_results.index(0)], 6)
+    async with asyncio.timeout(60), protocol(small) as read:
+        while isinstance((await asyncio.gather(anext(read(20)), return_exceptions=True))[0], Overloaded):
+            await asyncio.sleep(0.1)  # until the gateway has noticed that the readers have left
+
+
+@pytest.mark.parametrize("at_once", [1_000, pytest.param(1, marks=pytest.mark.long)])
+@in_loop
+async def test_thousand_paused_readers_fit_the_default_budget(served: Served, at_once: int) -> None:
+    """If they open one after another, the early ones have time to fill large windows."""
+    async with over_websocket(served) as read:
+        paused = [read(8 * KIB) for _ in range(1_000)]
+        for first in range(0, 1_000, at_once):
+            assert await asyncio.gather(*map(anext, paused[first : first + at_once])) == [0] * at_once
+        await until_stalled(served)
+        await assert_continues(read(20), 10_000, first=0)
+        await assert_continues(paused[-1], 100)
+
+
+@pytest.mark.parametrize("limit_mib", [64, 80, 256])
+@in_loop
+async def test_largest_payload_fits_however_much_live_streams_hold(limit_mib: int) -> None:
+    budget = MemoryBudget(limit_mib * MIB, max_wait_s=0)
+    budget.hold_live(10 * budget.limit_bytes)
+    await budget.reservation().reserve(MAX_PAYLOAD_BYTES)
+    await budget.reservation().reserve_window()
+
+
+@in_loop
+async def test_waiting_request_gets_the_memory_that_a_live_stream_releases() -> None:
+    budget = MemoryBudget(128 * MIB)
+    budget.hold_live(64 * MIB)
+    await budget.reservation().reserve(MAX_PAYLOAD_BYTES)
+    waiting = asyncio.create_task(budget.reservation().reserve(MAX_PAYLOAD_BYTES))
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    budget.hold_live(-64 * MIB)
+    await waiting
