@@ -4,8 +4,8 @@ In production each process has its own globals and loses them in a crash. Tests,
 what the servers did, or a global dict in place of a database. A global variable is therefore shared if the test names
 it, or uses a function or class that does. Each simulated process has its own state of every other variable.
 
-In a test that calls `serve_web`, the application and its factory are treated as server classes are: naming them shares
-nothing.
+In a test that calls `serve_web`, the application, its factory and Django's models are treated as server classes are:
+naming them shares nothing. Every Django test names its models to create rows, and not to see their state.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import NamedTuple
 
 from palm.sim.user_code.processes.forking import is_application
+from palm.sim.user_code.processes.orm_models import is_django_model
 from palm.testing.explorer.module_source import (
     Uses,
     imports,
@@ -104,12 +105,18 @@ class SharedNames:
         self._unfinished = set(filter(_is_being_imported, self._mentions))
 
     def _shares_nothing(self, name: str, value: object) -> bool:
-        return self._serves_web and (is_application(value) or (name in self._applications and callable(value)))
+        if not self._serves_web:
+            return False
+        return is_application(value) or is_django_model(value) or (name in self._applications and callable(value))
 
     def _follow_definition(self, module: str, name: str, mention: Mention) -> Iterator[tuple[str, str, Mention]]:
         indirect = mention._replace(is_direct=False)
         for owner, used, line in self._variables_in(module, used_by_definition(module, name)):
-            yield owner, used, Mention(source_of(module), line, mention.is_direct) if module in self._tests else indirect
+            yield (
+                owner,
+                used,
+                Mention(source_of(module), line, mention.is_direct) if module in self._tests else indirect,
+            )
 
     def _variables_in(self, module: str, uses: Uses) -> Iterator[tuple[str, str, int]]:
         """Yield the owner, the name and the line of each global or class variable that some code may refer to."""

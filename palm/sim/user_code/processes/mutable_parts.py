@@ -19,6 +19,7 @@ from typing import Any
 
 from palm.sim.user_code.patching.references import ModuleScan
 from palm.sim.user_code.processes.mapped_classes import is_mapped, mapping_attributes
+from palm.sim.user_code.processes.orm_models import belongs_to_orm
 from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
 
 Contents = tuple[Any, ...]
@@ -65,18 +66,22 @@ class Snapshot:
         )
 
 
-def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
+def namespace(holder: ModuleType | type, skipped: Container[str], *, is_model: bool = False) -> Part:
     """Return the variables of a module or class, except for the names in `skipped` and imported modules.
 
-    If SQLAlchemy maps the class later, the attributes that it sets are included, whatever their names.
+    If SQLAlchemy maps the class later, the attributes that it sets are included, whatever their names. If it
+    already `is_model` of an ORM, the ORM's attributes never are.
     """
 
     def variables() -> dict[str, Any]:
-        return mapping_attributes(holder) | {
+        own = {
             name: value
             for name, value in vars(holder).items()
             if name not in skipped and name[-2:] != "__" and type(value) is not ModuleType
         }
+        if is_model:
+            return {name: value for name, value in own.items() if not belongs_to_orm(value)}
+        return mapping_attributes(holder) | own
 
     included = variables()
     excluded = {name: value for name, value in vars(holder).items() if name not in included}

@@ -44,6 +44,7 @@ from palm.sim.user_code.processes.mutable_parts import (
     namespace,
     parts_of,
 )
+from palm.sim.user_code.processes.orm_models import belongs_to_orm, is_model
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000
@@ -70,6 +71,8 @@ class ProcessGlobals:
     ) -> None:
         self.serves_web = serves_web
         self.parts: list[Part] = []
+        self.sharings: list[tuple[ModuleType | type, Sharing]] = []
+        self.before_switch: Callable[[object], None] = lambda leaving: None
         self._sharing = sharing
         self._saved: dict[object, list[Contents]] = {None: []}
         self._current: object = None
@@ -77,7 +80,6 @@ class ProcessGlobals:
         """The contents that `reset` restores."""
         self._shared_parts: list[Part] = []
         """The parts that are reset, but never swapped."""
-        self._sharings: list[tuple[ModuleType | type, Sharing]] = []
         self._active: set[int] = set()
         """The indexes of the parts that each switch reads, because their owners have changed before."""
         self._idle: Snapshot | None = None
@@ -96,22 +98,25 @@ class ProcessGlobals:
         process = self._current
         self.switch_to(None)
         classes = {id(kind): kind for module in new for kind in _classes_of(module)}.values()
-        plain_classes = list(filter(_is_plain_class, classes))
+        models = {kind: None for kind in classes if self.serves_web and is_model(kind)}
+        plain_classes = [kind for kind in classes if _is_plain_class(kind) and kind not in models]
         self._plain_classes += plain_classes
-        holders: list[ModuleType | type] = [*new, *plain_classes]
+        holders: list[ModuleType | type] = [*new, *plain_classes, *models]
         self._seen.update((id(module), module) for module in new)
         known_engines = len(self._engines)
         sharings = [(holder, self._sharing(holder)) for holder in holders]
-        self._sharings += sharings
+        self.sharings += sharings
         # A model class of an ORM is tied to registries in its library, which all processes share.
-        self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind)])
+        self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind) and kind not in models])
+        self._share([value for kind in models for value in vars(kind).values() if belongs_to_orm(value)])
         kept = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.kept]
         shared = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.shared]
         registries = list(filter(is_empty_registry, shared))  # each process fills its own, even if the test names it
         self._share(list(map(without_empty_registry, kept)))
         shared_parts = self._share(list(map(without_empty_registry, shared)))
-        resettable = shared_parts + [namespace(holder, sharing.kept) for holder, sharing in sharings]
-        private = [namespace(holder, sharing.shared) for holder, sharing in sharings]
+        resettable = [namespace(holder, sharing.kept, is_model=holder in models) for holder, sharing in sharings]
+        resettable = shared_parts + resettable
+        private = [namespace(holder, sharing.shared, is_model=holder in models) for holder, sharing in sharings]
         values = [value for part in private for value in part.read()]
         private += self._search([*values, *objects, *self._engines[known_engines:], *registries])
         self.parts += private
@@ -124,17 +129,21 @@ class ProcessGlobals:
 
     def new_values(self) -> tuple[list[Any], list[Any]]:
         """Return the objects stored since `watch`: first those in shared variables and objects, then the others."""
-        shared = [vars(holder).get(name) for holder, sharing in self._sharings for name in sharing.shared]
+        shared = [vars(holder).get(name) for holder, sharing in self.sharings for name in sharing.shared]
         shared += [value for part in self._shared_parts for value in part.read()]
         private = [value for part in self.parts for value in part.read()]
         return list(filter(self._is_new, shared)), list(filter(self._is_new, private))
+
+    def is_separated(self, value: object) -> bool:
+        """Whether each process has its own contents of an object."""
+        return id(value) in self._seen and id(value) not in self._shared
 
     def fork(self, process: object) -> None:
         """Give a new process a copy of the test's current state, and switch to it."""
         self.switch_to(None)
         finish_mappings(self._plain_classes)
         self._save()
-        self._saved[process] = []
+        self._saved[process] = self._copied_contents(0)
         self.switch_to(process)
         for engine in self._engines:
             replace_pool(engine)
@@ -145,10 +154,10 @@ class ProcessGlobals:
             process = None
         if process is self._current:
             return
+        self.before_switch(self._current)
         before, after = self._save(), self._saved[process]
         if len(after) < len(self.parts):
-            copies = Copies(self._shared, proxies_caches=self.serves_web)
-            after += map(copies.replace_in, self._saved[None][len(after) :])
+            after += self._copied_contents(len(after))
         for index in compress(count(), map(is_not, before, after)):
             self._active.add(index)
             with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
@@ -207,6 +216,11 @@ class ProcessGlobals:
         for cache in self._caches:
             cache.cache_clear()
         self._saved = {None: self._saved[None]}
+
+    def _copied_contents(self, start: int) -> list[Contents]:
+        """Return the test's contents of the parts from index `start` on, as a new process gets them."""
+        copies = Copies(self._shared, proxies_caches=self.serves_web)
+        return list(map(copies.replace_in, self._saved[None][start:]))
 
     def _keep_shared_changes(self, before: dict[Part, Contents], initial: list[tuple[Part, Contents]]) -> None:
         """Make `reset` keep the changes to shared objects since `before`, but not those that the run made earlier."""

@@ -1,0 +1,84 @@
+"""Each web process has its own state of the module and the class of a model. Django needs a process of its own."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.users_project import command
+
+BODY = """
+    by_name, history, current, named = {}, [], None, []
+
+    @classmethod
+    @lru_cache
+    def cached(cls):
+        return []
+
+    @classmethod
+    def visit(cls):
+        cls.by_name[len(cls.by_name)] = cls.current = (cls.current or 0) + 1
+        for items in (cls.history, cls.cached(), in_module, cls.named):
+            items.append(1)
+        return [len(cls.by_name), cls.current, *map(len, (cls.history, cls.cached(), in_module, cls.named))]
+"""
+DJANGO_MODEL = """
+import django
+from django.conf import settings
+from django.db import models
+
+settings.configure()
+django.setup()
+
+def prepare_query():
+    Item.objects.filter(size=1)  # it fills caches in the field, which are not the application's
+
+class Item(models.Model):
+    size = models.IntegerField(choices=[(1, "small")])
+
+    class Meta:
+        app_label = "shop"
+"""
+SQLALCHEMY_MODEL = """
+from sqlalchemy import Column, Integer, select
+from sqlalchemy.orm import declarative_base
+
+def prepare_query():
+    str(select(Item).where(Item.size == 1))
+
+class Item(declarative_base()):
+    __tablename__ = "items"
+    size = Column(Integer, primary_key=True)
+"""
+APPLICATION = """
+def app(environ, start_response):
+    start_response("200 OK", [])
+    prepare_query()
+    return [str(Item(size=1).visit()).encode()]
+"""
+TEST = """
+import shop
+from palm.testing import explore
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_visits(sim):
+    {mention}
+    client = sim.serve_web(shop.app, instances=2).client()
+    counts = [client.get("/").json() for _ in range(3)]
+    assert counts == [[1, 1, 1, 1, 1, 1], [1, 1, 1, 1, 1, 2], [2, 2, 2, 2, 2, 3]]
+"""
+
+
+@pytest.mark.parametrize(
+    ("model", "mention"),
+    [
+        pytest.param(DJANGO_MODEL, "shop.Item(size=1).named.clear(), shop.Item.size", id="django"),
+        pytest.param(SQLALCHEMY_MODEL, "getattr(shop, 'Item'[:]).named.clear()", id="sqlalchemy, if it is not named"),
+    ],
+)
+def test_only_the_attribute_that_the_test_names_is_shared(tmp_path, model, mention):
+    (tmp_path / "shop.py").write_text(f"from functools import lru_cache\nin_module = []\n{model}{BODY}{APPLICATION}")
+    (tmp_path / "test_shop.py").write_text(TEST.format(mention=mention))
+    ended = command(tmp_path, "pytest")
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    (note,) = [line for line in ended.stdout.splitlines() if line.startswith("note: the application changed")]
+    assert "`shop.Item.named`, which all processes share because of test_shop.py:7" in note
