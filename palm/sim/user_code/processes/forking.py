@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import itertools
+import os
 import queue
 import sqlite3
 import sys
@@ -161,6 +162,8 @@ def _reopen(original: sqlite3.Connection) -> sqlite3.Connection:
         settings = {
             name: cursor.execute(f"PRAGMA {name}").fetchall()[0][0] for name in ("foreign_keys", "busy_timeout")
         }
+        if path and not os.path.isdir(os.path.dirname(path)):  # an earlier test left it, as in an engine's pool
+            return original
     own = sqlite3.connect(path or ":memory:", isolation_level=original.isolation_level, check_same_thread=False)
     if not path:
         original.backup(own)
