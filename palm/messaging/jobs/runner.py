@@ -10,7 +10,7 @@ from typing import Any, AsyncIterable, Callable, Iterable, Literal, Sequence
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.ledger import Ledger
-from palm.core.message import Early, Status
+from palm.core.message import Early, Peer, Status
 from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.messaging.dead_letters.file_store import DeadLetterStore
@@ -400,16 +400,21 @@ class JobRunner:
             self.error = error if self.error is None else self.error
         self._put(chunk, outcomes.in_order)
 
-    def _deliver_early(self, results: Early) -> None:
+    def _deliver_early(self, results: Early, peer: Peer) -> None:
         streamed, engine = self._streamed_results, self.engine
         if streamed is None or engine is None or self._failure_log is not None:
             return
-        chunk = streamed.filter_partial(results)
+        chunk = streamed.filter_partial(results, peer)
         if chunk is not None:
             self._put(chunk)
-        elif streamed.has_diverged:
-            # Not at once: if these results precede a failure, the caller should get that failure, which follows now.
-            engine.host.call_soon(partial(engine.cancel, results.number))
+        if not streamed.differing:
+            return
+        # Not at once: if these results precede a failure, the caller should get that failure, which follows now.
+        number, followed = results.number, streamed.followed
+        if followed in streamed.differing:  # the instance has begun another run, so the followed one is over
+            engine.host.call_soon(partial(engine.cancel, number))
+        else:
+            engine.host.call_soon(partial(engine.cancel_if_run_is_lost, number, followed, streamed.has_gap))
 
     def _deliver_live(self, results: tuple[bytes, ...]) -> None:
         assert self._world is not None and self.engine is not None and self.number is not None, "the job is open"
