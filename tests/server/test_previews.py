@@ -75,6 +75,15 @@ class Feed(RegisteredServer):
             raise ConnectionError
         time.sleep(1)
 
+    @palm.function(retries=1, backoff=0.01)
+    def stumbling(self, pauses_s: tuple[float, float]) -> Iterator[bytes]:
+        time.sleep(pauses_s[0])
+        yield b"try %d" % self.message.tries
+        time.sleep(pauses_s[1])
+        if self.message.tries == 1:
+            raise ConnectionError
+        time.sleep(1)
+
 
 @pytest.fixture
 def previews(monkeypatch: pytest.MonkeyPatch) -> list[Yielded]:
@@ -141,6 +150,17 @@ def test_a_retry_hides_a_try_that_fails_within_50_ms(fails_after_s: float) -> No
         [(result, arrived_at)] = [(result, sim.now) for result in sim.client().stream("feed.flaky", fails_after_s)]
         assert result == b"try 2"
         assert sim.now - arrived_at > 0.9
+
+
+@pytest.mark.parametrize("before_s", [0, 0.03, 0.06, 2])
+def test_the_50_ms_count_from_the_first_result(before_s: float) -> None:
+    with simulate(Feed, name="feed") as sim:
+        client = sim.client()
+        for after_s in 0.002, 0.02, 0.045:
+            assert list(client.stream("feed.stumbling", (before_s, after_s))) == [b"try 2"]
+        started_at = sim.now
+        assert next(client.stream("feed.stumbling", (before_s, 1))) == b"try 1"
+        assert 0.05 <= sim.now - started_at - before_s <= 0.05 + TRANSIT_S
 
 
 def test_results_that_come_every_10_ms_are_not_delayed() -> None:
