@@ -86,6 +86,11 @@ class Roster:
         function = lane.target.function
         return any(other.can_claim(lane) and function not in other.failing for other in self.others.values())
 
+    def has_healthy_sibling(self, function: str) -> bool:
+        """Whether another dispatcher of this server runs the function, and has not reported that it keeps failing."""
+        siblings = (other for other in self.others.values() if other.server == self._server)
+        return any(function in (other.claimable or {}) and function not in other.failing for other in siblings)
+
     def read(self, tx: TaskTransaction) -> Queries[None]:
         rows = yield from query(
             "SELECT id, server, seen_at, exits_at, claimable, failing FROM palm_dispatchers "

@@ -27,6 +27,9 @@ MIN_MESSAGES, MESSAGES_PER_SLOT = 64, 3
 BURSTINESS = 4
 """By how many mean gaps an arrival can be late. Poisson arrivals would need several times as many seeds."""
 
+BROKEN_TASKS_PER_INSTANCE = 8
+"""Enough for every instance to count the function as failing."""
+
 TIMEOUT_S = 3600
 
 
@@ -38,6 +41,8 @@ class Shape(NamedTuple):
         trouble: "raising" and "slow" affect one instance. With "long", long messages first take `load` of the slots,
             and the others need `load` of the rest.
         seconds: The mean time of a message.
+        has_broken_function: Whether another function first fails on every instance. The healthy one then computes, so
+            that the messages of an instance slow each other down, and only idle instances are capacity.
     """
 
     kind: Literal["calls", "tasks", "job"]
@@ -47,10 +52,12 @@ class Shape(NamedTuple):
     load: float
     trouble: Literal["healthy", "raising", "slow", "long"]
     seconds: float
+    has_broken_function: bool = False
 
     def __str__(self) -> str:
         senders = f"calls from {self.clients}" if self.kind == "calls" else self.kind
-        return f"{senders}, {self.instances} x {self.concurrency} slots, {self.load:.0%}, {self.trouble}"
+        trouble = "one broken" if self.has_broken_function else self.trouble
+        return f"{senders}, {self.instances} x {self.concurrency} slots, {self.load:.0%}, {trouble}"
 
 
 SHAPES = [
@@ -71,6 +78,7 @@ SHAPES = [
     Shape("tasks", 1, 3, 1, 0.9, "raising", 0.5),
     Shape("tasks", 1, 8, 1, 0.9, "slow", 1),
     Shape("tasks", 1, 3, 4, 0.5, "long", 0.1),
+    Shape("tasks", 1, 8, 4, 0.5, "healthy", 2, has_broken_function=True),
     Shape("job", 1, 32, 4, 0.9, "healthy", 0.2),
     Shape("job", 1, 8, 1, 0.9, "raising", 0.05),
     Shape("job", 1, 3, 4, 0.5, "slow", 0.05),
@@ -102,7 +110,7 @@ def messages_for(shape: Shape, rng: Random) -> list[Message]:
     slots = shape.instances * shape.concurrency
     count = max(MIN_MESSAGES, MESSAGES_PER_SLOT * slots)
     messages = []
-    capacity: float = slots
+    capacity: float = shape.instances if shape.has_broken_function else slots
     begins_s = 0.0
     if shape.trouble == "raising":
         capacity -= shape.concurrency
@@ -129,6 +137,10 @@ def measure(shape: Shape, seed: int) -> Figures:
     class Work(palm.RegisteredServer):
         def on_start(self) -> None:
             instances.append(self)
+            self.running = 0
+
+        def broken(self, number: int) -> None:
+            raise ConnectionError("the provider is down")
 
         @palm.function(concurrency=shape.concurrency)
         def run(self, number: int) -> int:
@@ -136,7 +148,10 @@ def measure(shape: Shape, seed: int) -> Figures:
             trouble = shape.trouble if self is instances[0] else "healthy"
             if trouble == "raising":
                 raise OSError("this instance's disk is full")
-            time.sleep(messages[number].seconds * (SLOWDOWN if trouble == "slow" else 1))
+            self.running += 1
+            sharing = self.running if shape.has_broken_function else 1
+            time.sleep(messages[number].seconds * sharing * (SLOWDOWN if trouble == "slow" else 1))
+            self.running -= 1
             ended_at.setdefault(number, sim.now)
             return number
 
@@ -144,6 +159,12 @@ def measure(shape: Shape, seed: int) -> Figures:
         for number, message in enumerate(messages):
             await asyncio.sleep(began_at + message.arrives_s - sim.now)
             yield number
+
+    async def fail_everywhere() -> None:
+        for number in range(BROKEN_TASKS_PER_INSTANCE * shape.instances):
+            await clients[0].enqueue("work.broken", number)
+            await asyncio.sleep(0.3)
+        await asyncio.sleep(5)  # so that they know of each other's failures
 
     async def send() -> list[object]:
         """Return the result or error of each message."""
@@ -165,6 +186,8 @@ def measure(shape: Shape, seed: int) -> Figures:
         if shape.kind == "tasks":
             sim.client().enqueue("other.run")  # dispatchers start at a simulation's first task
         sim.run(3)  # so that they know each other
+        if shape.has_broken_function:
+            sim.complete(fail_everywhere())
         began_at = sim.now
         outcomes = sim.complete(send())
 

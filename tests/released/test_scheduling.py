@@ -31,6 +31,15 @@ def test_figures_show_the_trouble_of_a_shape(kind, trouble) -> None:
     assert 0 < figures.median_wait_s < shape.seconds
 
 
+def test_function_that_is_broken_everywhere_does_not_make_other_tasks_share_workers() -> None:
+    """A task that shares its worker takes twice as long, which most did on release 0.11.0."""
+    [shape] = [shape for shape in SHAPES if shape.has_broken_function]
+
+    figures = measure(shape, seed=1)
+
+    assert figures.failed == 0 and figures.median_wait_s < shape.seconds / 20
+
+
 @pytest.mark.parametrize("name", Figures._fields)
 @pytest.mark.parametrize(
     ("values", "is_regression"),

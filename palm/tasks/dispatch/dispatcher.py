@@ -322,7 +322,9 @@ class Dispatcher:
         """Whether to count as busy, because a new task could fail here, or join others that run or are about to."""
         if not self._can_overlap_tasks:
             return False
-        if self._local.failing:  # it is always idle, and would get the first turn for every task
+        # A worker that fails at once is always idle, and would get the first turn for every task. But if the function
+        # fails everywhere, all workers would count as busy, and the other functions would lose the preference.
+        if any(map(self._roster.has_healthy_sibling, self._local.failing)):
             return True
         if len(self._held.ids) > len(self._held.outcomes):
             return True
