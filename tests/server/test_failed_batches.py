@@ -349,3 +349,51 @@ def test_only_the_bad_message_is_logged_as_an_error(caplog):
     ]
     assert [level for level, _ in records] == ["INFO", "ERROR"]
     assert records[0][1] == "model.run raised ValueError for a batch of 8, which runs again in halves"
+
+
+class Throttled(Model):
+    """A model whose inputs name the status with which every call that has them is refused."""
+
+    def error_for(self, texts, tries):
+        statuses = [int(text) for text in texts if text.isdigit()]
+        return palm.ApplicationError("refused", status=statuses[0]) if statuses else None
+
+
+def advice_in(caplog):
+    return [text for text in caplog.messages if "retry_on=ConnectionError" in text]
+
+
+@pytest.mark.parametrize("send", [as_calls, as_job, as_tasks])
+@pytest.mark.parametrize("kind", KINDS)
+def test_advice_is_logged_once_if_all_messages_fail_alone_with_one_status(kind, send, caplog):
+    run(Throttled().server(kind, batch=4, retries=1), send, ["429"] * 12)
+
+    [advice] = advice_in(caplog)
+    assert "model.run" in advice and "status 429" in advice
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("texts", "options"),
+    [
+        (["429", "429", "429", "good"] * 3, {"retries": 1}),
+        (["429", "429", "404", "429"] * 3, {"retries": 1}),
+        (["429"], {"retries": 1}),
+        (["429"] * 4, {"retries": 1, "bisect": True}),
+        (["429"] * 4, {}),
+    ],
+    ids=["one succeeds", "two statuses", "no batch", "bisect", "no retries"],
+)
+def test_no_advice_if_it_would_not_help(kind, texts, options, caplog):
+    run(Throttled().server(kind, batch=4, **options), as_job, texts)
+
+    assert advice_in(caplog) == []
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_following_the_advice_avoids_the_single_calls(kind, caplog):
+    model = Throttled()
+
+    run(model.server(kind, batch=4, retries=1, retry_on=ConnectionError), as_job, ["429"] * 4)
+
+    assert model.batches() == ["429 429 429 429"] and advice_in(caplog) == []

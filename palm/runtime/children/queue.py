@@ -26,6 +26,7 @@ from palm.ports.child import ChildMessages, Notice
 from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
+from palm.runtime.user_code.queues.futile_reruns import RerunTally
 from palm.runtime.user_code.queues.invocation import Invocation, LabelledInvocation, OwnInvocation
 from palm.runtime.user_code.queues.reruns import Reruns
 from palm.runtime.user_code.queues.retries import Retries
@@ -79,6 +80,8 @@ class MessageGroup(Struct, eq=False):
     """A description of each child process that died while running these messages."""
     is_rerun: bool = False
     """Whether the messages have already run in a batch that raised. See `RunningMessage.is_rerun`."""
+    tally: RerunTally | None = None
+    """Set if that batch's messages run again one by one."""
 
     def with_indices(self, indices: Sequence[int]) -> MessageGroup:
         return replace(self, indices=indices)
@@ -436,6 +439,8 @@ class ChildBatch:
         """Report the outcomes of a group, and return the messages that need a rerun instead."""
         indices = group.indices
         reruns = []
+        if group.tally is not None:
+            self._queue.reruns.advice.on_outcome(group.tally, outcomes[0])
         if not _NOT_FINAL.isdisjoint(map(type, outcomes)):
             for index, outcome in zip(indices, outcomes, strict=True):
                 if type(outcome) is Raised:

@@ -306,6 +306,8 @@ class FunctionQueue:
         self._dispatch()
 
     def _report_return(self, item: RunningMessage, outcome: Any) -> None:
+        if item.tally is not None:
+            self._reruns.advice.on_outcome(item.tally, outcome)
         if isinstance(outcome, Raised):
             self._report(item, outcome)
         else:

@@ -9,12 +9,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from math import ceil
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
+from palm.runtime.user_code.queues.futile_reruns import FutileReruns, RerunTally
 
-M = TypeVar("M")
+
+class Message(Protocol):
+    tally: RerunTally | None
+
+
+M = TypeVar("M", bound=Message)
 
 
 class Reruns(Generic[M]):
@@ -34,6 +40,7 @@ class Reruns(Generic[M]):
         dispatch: Callable[[], None],
     ) -> None:
         self.parts: deque[list[M]] = deque()
+        self.advice = FutileReruns(context.outcomes.config.server, name)
         self._context = context
         self._name = name
         self._options = options
@@ -49,6 +56,10 @@ class Reruns(Generic[M]):
         if self._options.bisect:
             # A child process may report several batches together, and half of those can exceed the limit.
             size = min(ceil(len(messages) / 2), self._options.batch or 1)
+        else:
+            tally = RerunTally(len(messages))
+            for message in messages:
+                message.tally = tally
         parts = [messages[first : first + size] for first in range(0, len(messages), size)]
         self.parts.extendleft(reversed(parts))  # at the front, which keeps the messages in their order
 
