@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from tests.support.cluster import cluster, palm
 
@@ -18,6 +20,22 @@ NO_GC = "import atexit, gc; gc.disable(); atexit.register(gc.freeze)\n"  # saves
 NO_DNS = "import os; os.environ['EVENTLET_NO_GREENDNS'] = 'yes'\n"  # halves the time that eventlet takes to load
 CLIENT = "import palm\nwith palm.Client({!r}) as client: print(client.instances())\n"
 SERVER = "import palm\nclass Green(palm.RegisteredServer):\n    def echo(self, message): return message\n"
+BUSY_SERVER = """
+import asyncio, time, palm
+
+class Green(palm.RegisteredServer):
+    async def pooled(self, message):
+        return await asyncio.to_thread(bytes, message)
+
+    @palm.function(concurrency=2)
+    def threaded(self, message):
+        time.sleep(0.01)
+        return message
+
+    @palm.function(process=True)
+    def isolated(self, message):
+        return message
+"""
 PATCHES = {
     "gevent": "from gevent import monkey; monkey.patch_all({})\n",
     "eventlet": "import eventlet; eventlet.monkey_patch({})\n",
@@ -47,3 +65,25 @@ def test_server_under_green_threads_refuses_to_start(workers: str, tmp_path: Pat
     file.write_text(PATCHES["gevent"].format("") + SERVER)
     done = palm("run", str(file), "--workers", workers, "--etcd", "127.0.0.1:1")
     assert done.returncode == 2 and b"gevent has replaced them: patch with" in done.stderr
+
+
+@pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.long)])
+def test_server_under_green_queues_fails_with_a_working_fix(workers: str, tmp_path: Path) -> None:
+    """This patch is enough for a client, but would keep a server from ever registering."""
+    if Version(version("gevent")) < Version("25.4"):
+        pytest.skip("this gevent's queues work between threads")
+    file = tmp_path / "green.py"
+    file.write_text(PATCHES["gevent"].format("thread=False, select=False") + BUSY_SERVER)
+
+    refused = palm("run", str(file), "--workers", workers, "--etcd", "127.0.0.1:1")
+
+    assert refused.returncode == 2 and b"needs queues that work between threads" in refused.stderr
+    fix = refused.stderr.decode().partition("patch with ")[2].splitlines()[0]
+    file.write_text(f"import gevent.monkey; {fix}\n{BUSY_SERVER}")
+    with cluster() as deployment:
+        server = deployment.start("run", str(file), "--workers", workers)
+        server.wait_for("serves at", int(workers))
+        for function in "pooled", "threaded", "isolated":
+            assert deployment.palm("call", f"green.{function}", "hello").stdout.strip() == b"hello"
+        server.interrupt()
+        assert server.wait() == 0

@@ -112,6 +112,7 @@ class ChildMain:
         """Whether the server's log handlers run in this process, as a Django project's do, and not in the parent."""
         forks.install_hooks(self._reset_after_fork, _SIGNALS)
         control_socket = socket.socket(fileno=pipes.control_socket)
+        control_socket.setblocking(True)  # a parent that gevent has patched creates it non-blocking
         self.channel = ParentChannel(control_socket)
         self._progress = ProgressSender(partial(self.channel.send_event, "progress"))
         self._commands = worker.decode_commands(_read_frames(control_socket))
