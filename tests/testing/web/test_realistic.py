@@ -108,6 +108,42 @@ def test_an_exception_before_the_response_still_comes_from_the_request(sim, crea
     assert web.client(raise_server_exceptions=False).get("/broken").status_code == 500
 
 
+@pytest.mark.parametrize("raises", [True, False])
+@pytest.mark.parametrize(
+    ("headers", "body", "reason"),
+    [
+        ([("Content-Length", "9")], ["rope"], "has 4 bytes, but its Content-Length is 9"),
+        ([("Content-Length", "0")], ["rope"], "longer than its Content-Length of 0"),
+        ([("Content-Length", "many")], ["rope"], "invalid status or header"),
+        ([("X-Name", "ann\nbo")], [], "invalid status or header"),
+        ([], ["tar", None], "TypeError"),
+    ],
+)
+def test_a_response_that_cannot_be_delivered_is_an_httpx_error_with_its_reason(sim, raises, headers, body, reason):
+    def app(environ, start_response):
+        start_response("200 OK", [("Set-Cookie", " user=ann"), *headers])
+        return map(str.encode, body)
+
+    with pytest.raises(httpx.RemoteProtocolError, match=reason):
+        sim.serve_web(app, realistic=True).client(raise_server_exceptions=raises).get("/")
+
+
+@pytest.mark.parametrize(("fault", "is_excused"), [("refuse", True), ("delay", False)])
+def test_explore_accepts_a_broken_stream_only_if_a_fault_explains_it(fault, is_excused):
+    def app(environ, start_response):
+        start_response("200 OK", [])
+        yield b"status: "
+        yield b"%d" % charge()
+
+    @with_each(fault)
+    def test(sim):
+        sim.http("http://bank", bank)
+        assert sim.serve_web(app, realistic=True).client().get("/").text == "status: 201"
+
+    with contextlib.nullcontext() if is_excused else pytest.raises(httpx.RemoteProtocolError):
+        test()
+
+
 def test_an_exception_after_the_response_is_raised_when_the_simulation_ends(app_with):
     with pytest.raises(KeyError, match="address") as raised, Simulation() as sim:
         status = sim.serve_web(app_with(fail_later), realistic=True).client().post("/orders").status_code
