@@ -23,6 +23,6 @@ RACY = pytest.param("/jars/tips/coins", marks=pytest.mark.xfail(strict=True, rai
 @explore(budget_s=5)
 async def test_no_coin_is_lost(sim, path):
     sim.postgres(setup=migrate)
-    async with sim.serve_web(app, instances=2).async_client() as web:
+    async with sim.serve_web(app, instances=2, realistic=True).async_client() as web:
         await asyncio.gather(web.post(path), web.post(path))
         assert (await web.get("/jars/tips")).json() == {"coins": 2}
