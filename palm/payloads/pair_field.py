@@ -12,6 +12,7 @@ import msgspec
 from palm.payloads import marks
 from palm.payloads.codecs import PICKLE, json_codec_of
 from palm.payloads.collected_values import CollectedValues, is_collectable
+from palm.payloads.fixed_offsets import with_fixed_offsets
 from palm.payloads.json_codec import encode_marked
 from palm.payloads.values import ValueCodec
 
@@ -55,6 +56,8 @@ class PairField:
             encoded = self.codec.encode(value)
             copy = self.codec.decode(encoded)
             is_unchanged = self.codec is PICKLE or _are_equal(copy, value)
+            if not is_unchanged:  # it may have a time in the hour that repeats when daylight saving ends
+                is_unchanged = _are_equal(copy, with_fixed_offsets(value))
         except Exception as error:  # encoding or comparing an arbitrary value may raise anything
             raise BadPair(f"returned a {self._name} that is not {self.codec.kind}: {error}") from error
         if not is_unchanged:

@@ -23,6 +23,7 @@ import palm
 from palm.payloads.codecs import BadPayload, codec_of, encode_value
 from palm.testing import simulate
 from tests.support.examples import scaled
+from tests.support.zoned_times import zoned_times
 
 
 class Colour(enum.Enum):
@@ -44,6 +45,7 @@ TYPES = {
     "date": (date, st.dates()),
     "time": (time, st.times()),
     "datetime": (datetime, st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=ZONES)),
+    "zoned": (datetime, zoned_times()),
     "timedelta": (timedelta, st.timedeltas(timedelta(-9999), timedelta(9999))),
     "uuid": (uuid.UUID, st.uuids()),
     "enum": (Colour, st.just(Colour.RED)),
@@ -126,6 +128,9 @@ def check_values(client, typed_cell, way, hinting, sent_as, received_as):
         assert is_unrepresentable(cell, (sent_as, hinting)) and "cell" in str(error), error
         return
     fields = row if received_as == "dict" else {"cell": row.cell, "count": row.count}
+    if name == "zoned":  # in an hour that its zone repeats or skips, a time equals none of another zone
+        cell = datetime.fromisoformat(cell.isoformat())
+        assert fields["cell"].utcoffset() == cell.utcoffset()
     assert fields["cell"] == cell and isinstance(cell, type(fields["cell"]))
     assert fields.get("count") == 1 or sent_as == hinting == received_as == "dict"
 
