@@ -125,8 +125,12 @@ def split_rejected(
 def _reject(message: MessageResults, error: ResultRejected, warn: Callable[[str], None]) -> Rejection:
     error.sequence = message.sequence
     if error.sequence is None:  # no ledger counts such a result
-        warn(f"{error}; to write {message.id} later, use `palm jobs retry`")
+        warn(describe_rejected_result(message.id, str(error)))
     return message, error
+
+
+def describe_rejected_result(id: str, reason: str) -> str:
+    return f"{reason}; to write {id} later, use `palm jobs retry`"
 
 
 class _Part(NamedTuple):

@@ -32,6 +32,7 @@ from palm.direct.splits import InputSplit
 from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.runner import JobRunner, MessageMetadata
+from palm.named_jobs.isolation import describe_rejected_result
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
@@ -245,7 +246,9 @@ class SplitSender:
         self._traits.types.add_arrow_types(answer.arrow_types)
         self._traits.types.frames.report(answer.findings)
         keys = self._plan.commit_answer(key, rest, answer)
-        if not split.partitions:
+        if split.partitions:
+            self._warn_of_rejected_totals(answer)
+        else:
             _count_rows(self._split_options.rows, answer)
         with self._threads.changed:
             self._problems.pop(key, None)
@@ -253,6 +256,12 @@ class SplitSender:
             if keys and self._has_caches:
                 self._downloaded_by[keys[0]] = Peer(answer.peer)
         return keys
+
+    def _warn_of_rejected_totals(self, answer: Answer) -> None:
+        """The ledger counts only a map-reduce's input rows, so nothing else would show that a total is missing."""
+        for total in answer.failures:
+            for reason in total.rejected.values():
+                self._threads.warn(describe_rejected_result(total.id, reason))
 
     def _rest_of(self, split: InputSplit, answer: Answer) -> list[InputSplit]:
         """Learn the function's speed from an answer, and divide the rest of its split among the workers."""
