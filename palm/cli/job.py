@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import sys
 import time
 from contextlib import ExitStack
@@ -19,11 +20,13 @@ from palm.cli.parser import CommandParser
 from palm.core.ledger import Ledger
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
-from palm.errors import BadRequest, PalmError, PayloadTooLarge
+from palm.errors import BadRequest, MessageFailed, PalmError, PayloadTooLarge
 from palm.messaging.jobs.job import Job
 
 READ_BYTES = 1 << 16
 MAX_LISTED_FAILURES = 100
+
+_FILE_WITH_COLUMNS = re.compile(r"\.(csv|tsv|(?P<parquet>parquet|pq))(\.(gz|bz2|xz|zst|lz4|zip))?$", re.IGNORECASE)
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -118,9 +121,12 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
         raise
     except (PalmError, OSError, TypeError) as error:
         print_error("job", error, debug=args.debug)
+        failures.has_bad_payload |= _is_bad_payload(error)
         code = 1
     finally:
         elapsed_s = time.monotonic() - started_at
+        if job is not None:
+            _advise_name_for_rows(args, failures, job.ledger)
         if job is not None and not args.json:
             ledger = failures.add_unsent(job.ledger)
             print_notice("job", f"{ledger}  ({_rate(ledger, elapsed_s):,.0f}/s)")
@@ -132,11 +138,29 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
     return 1 if ledger.delivered < ledger.sent else code
 
 
+def _is_bad_payload(error: Exception) -> bool:
+    """Whether the function did not run because of its payload. Any other reason has its own subclass."""
+    return type(error) is MessageFailed
+
+
+def _advise_name_for_rows(args: argparse.Namespace, failures: _Failures, ledger: Ledger) -> None:
+    """Explain the failures of a file with columns. This comes last, or an error for each line would hide it."""
+    has_only_failures = ledger.failed > 0 and not ledger.delivered
+    is_unexplained = args.errors == "skip" and has_only_failures  # such a job gets no errors
+    if not (failures.has_bad_payload or is_unexplained):
+        return
+    if found := _FILE_WITH_COLUMNS.search(args.source):
+        kind = "Parquet" if found["parquet"] else "CSV"
+        advice = f"the rows of a {kind} file need --name NAME; without it, each line is sent unchanged as one message"
+        print_notice("job", advice)
+
+
 class _Failures:
     """Reports failed messages by input line number, including lines that were too long to send."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.listed: list[dict[str, Any]] = []
+        self.has_bad_payload = False
         self._errors = args.errors
         self._too_long: list[int] = []
 
@@ -150,6 +174,7 @@ class _Failures:
             self._report(line, error, str(error))
 
     def report_failure(self, error: PalmError) -> None:
+        self.has_bad_payload |= _is_bad_payload(error)
         sequence = getattr(error, "sequence", None)
         if sequence is None:
             self._report(None, error, str(error))

@@ -12,9 +12,22 @@ import pytest
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.process.palm_command import command, environment
 from tests.support import forked
-from tests.support.cluster import Cluster, palm
+from tests.support.cluster import Cluster, cluster, palm
 
 NUMBERS = b"".join(b"%d\n" % number for number in range(10))
+SHOP = """
+import palm
+
+class Shop(palm.RegisteredServer):
+    def price(self, order: dict) -> int:
+        return 7
+
+    def line(self, line: str) -> str:
+        return line
+
+    def fail(self, line: str) -> str:
+        raise ValueError(line)
+"""
 
 
 def piped(letters: Cluster, route: str, start=subprocess.Popen) -> subprocess.Popen[bytes]:
@@ -164,3 +177,18 @@ def test_ctrl_c_ends_the_job_and_prints_the_ledger(letters: Cluster) -> None:
         assert job.wait(30) == 130
         stderr = job.stderr.read().decode()
     assert "sent 2  delivered 1  failed 1 (1 of them cancelled)" in stderr and stderr.count("\n") == 1, stderr
+
+
+def test_rows_of_a_csv_file_get_one_hint_that_they_need_a_name(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    for name in "orders.csv", "ORDERS.TSV", "orders.txt":
+        (tmp_path / name).write_text("item,count\nrope,2\nnail,3\n")
+    with cluster() as made:
+        made.serve(script=str(tmp_path / "shop.py"))
+
+        def hints(function: str, name: str, *options: str) -> int:
+            return made.palm("job", f"shop.{function}", "--in", str(tmp_path / name), *options).stderr.count(b"--name")
+
+        assert [hints("price", "orders.csv", "--errors", mode) for mode in ("yield", "raise", "skip")] == [1, 1, 1]
+        assert hints("price", "ORDERS.TSV", "--json") == 1
+        assert [hints("price", "orders.txt"), hints("line", "orders.csv"), hints("fail", "orders.csv")] == [0, 0, 0]
