@@ -6,6 +6,7 @@ import logging
 import math
 import re
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Callable, Mapping, Sequence
 
 import msgspec
@@ -36,8 +37,10 @@ from palm.payloads.column_types import (
     type_of_values,
     with_base64,
 )
+from palm.payloads.lost_types import MAX_LOST_COLUMNS, ColumnPath, LostType
 from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
+from palm.wire.monitoring import LostTypes
 
 _SOURCE_TYPES_KEY = (0, b"")
 _ARROW_TYPES_KEY = (0, b"arrow")
@@ -69,6 +72,8 @@ class JobTypes:
         arrow_types: The first type that each column has had in the source's tables, encoded for the Parquet sinks. This
             dict is replaced and never changed, so other threads may read it.
         saved_arrow_types: Those that are in the journal.
+        lost: The columns in which the functions have returned decimals or times without a hint, during this run. This
+            dict is also replaced and never changed.
         has_pairs: Whether the results are the pairs of a map-reduce.
         warnings: The job's warnings about its data.
         frames: The differences from pandas that the source and the sinks have found.
@@ -80,6 +85,7 @@ class JobTypes:
         self.saved = self.dump()
         self.arrow_types: dict[str, bytes] = {}
         self.saved_arrow_types = self.arrow_types
+        self.lost: dict[ColumnPath, LostType] = {}
         self.has_pairs = False
         self.warnings = DataWarnings()
         self.frames = FrameWarnings()
@@ -110,6 +116,9 @@ class JobTypes:
     def add_arrow_types(self, found: dict[str, bytes]) -> None:
         if not found.keys() <= self.arrow_types.keys():
             self.arrow_types = found | self.arrow_types
+
+    def add_lost(self, message: LostTypes) -> None:
+        self.lost = dict(islice((self.lost | dict(message.columns)).items(), MAX_LOST_COLUMNS))
 
     def add_values(self, values: Sequence[Any]) -> None:
         """Report the types of those of a source's records that are Python values."""

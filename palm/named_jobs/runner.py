@@ -313,6 +313,9 @@ class NamedJobRunner:
                 continuation.warn_of_failures(earlier, context.warnings)
         sink_context = context._replace(is_sink=True, check_owner=shared.journal.check_owner)
         with ExitStack() as stack:
+            receivers = self._core.run_steps(self._core.connect).inbox.lost_type_receivers
+            receivers[job.prefix] = shared.traits.types.add_lost
+            stack.callback(receivers.pop, job.prefix, None)
             for sink in claim.journal_sinks:
                 shared.journal.retry(partial(sink.open, sink_context), START_RETRY_S)
                 stack.callback(sink.close)

@@ -26,6 +26,7 @@ from google.protobuf.message import DecodeError, Message
 
 from palm.payloads.declared import StringForm
 from palm.payloads.json_codec import encode_marked, json_codec
+from palm.payloads.lost_types import OnConverted
 from palm.payloads.marks import remove_marks
 from palm.payloads.numpy_codec import array_codec, holds_array, is_array
 from palm.payloads.pydantic.codec import (
@@ -49,6 +50,7 @@ __all__ = [
     "allows_none",
     "codec_of",
     "describe_hint",
+    "encode_observed",
     "encode_value",
     "form_of",
     "form_of_value",
@@ -83,7 +85,9 @@ class JsonOrBytes:
     """The type hint that PALM assumes for the result of an `rpc` method that has no return hint."""
 
 
-def codec_of(hint: Any, codec_name: CodecName | None = None, role: Role = "value") -> ValueCodec | None:
+def codec_of(
+    hint: Any, codec_name: CodecName | None = None, role: Role = "value", on_converted: OnConverted | None = None
+) -> ValueCodec | None:
     """Return the codec for a type hint, or None for raw bytes. Raises TypeError if no codec supports the hint."""
     hint = resolve_alias(hint)
     if codec_name == "bytes":
@@ -93,14 +97,15 @@ def codec_of(hint: Any, codec_name: CodecName | None = None, role: Role = "value
     if codec_name == "pickle":
         return PICKLE
     if codec_name == "json":
-        return json_codec_of(Any if hint is bytes or hint is None else hint, role)
+        return json_codec_of(Any if hint is bytes or hint is None else hint, role, on_converted=on_converted)
     value = unwrap_hint(remove_from_union(hint, types.NoneType))
     if role == "result" and get_origin(value) is tuple and _mentions_bytes(value):
         return _json_unless_bytes(json_codec_of(hint, role))
     if value is None or value in _RAW_HINTS or _mentions_bytes(value):
         return _with_constraints(BYTES, hint, role) if value is bytes and value is not hint else None
     if value is JsonOrBytes:
-        return _JSON_OR_BYTES
+        encode = partial(_encode_json_or_bytes, on_converted)
+        return ValueCodec("usable without a type hint", _decode_json_or_bytes, encode)
     if value is str:
         return _with_constraints(TEXT, hint, role)
     if isinstance(value, type) and issubclass(value, Message):
@@ -111,13 +116,20 @@ def codec_of(hint: Any, codec_name: CodecName | None = None, role: Role = "value
         return array_codec(value)
     if is_table(value):
         return table_codec(value)
-    return json_codec_of(hint, role)  # the full hint, since JSON can represent None
+    return json_codec_of(hint, role, on_converted=on_converted)  # the full hint, since JSON can represent None
 
 
 def encode_value(value: Any) -> bytes:
     """Encode a value according to its runtime type. Raises TypeError or ValueError if no codec supports it."""
     kind: Any = type(value)
     return _encoder_of_class(kind)(value)
+
+
+def encode_observed(on_converted: OnConverted, value: Any) -> bytes:
+    """Encode a value as `encode_value` does, with an observer."""
+    kind: Any = type(value)
+    encode = _encoder_of_class(kind)
+    return encode_marked(value, "argument", on_converted) if encode is encode_marked else encode(value)
 
 
 @lru_cache(maxsize=256)
@@ -320,14 +332,14 @@ def _decode_json_or_bytes(payload: bytes) -> Any:
         return payload
 
 
-def _encode_json_or_bytes(value: Any) -> bytes:
+def _encode_json_or_bytes(on_converted: OnConverted | None, value: Any) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         if not isinstance(_decode_json_or_bytes(bytes(value)), bytes):
             raise TypeError("the caller would decode these bytes as JSON: give the method the type hint -> bytes")
         return bytes(value)
     if holds_array(value) or is_table(type(value)) or isinstance(value, Message):
         raise TypeError(f"a result of type {type(value).__name__} needs a return type hint on the method")
-    return encode_marked(value, "result")
+    return encode_marked(value, "result", on_converted)
 
 
 def _json_unless_bytes(codec: ValueCodec) -> ValueCodec:
@@ -335,13 +347,14 @@ def _json_unless_bytes(codec: ValueCodec) -> ValueCodec:
     return replace(codec, encode=lambda value: value if type(value) is bytes else codec.encode(value))
 
 
-_JSON_OR_BYTES = ValueCodec("usable without a type hint", _decode_json_or_bytes, _encode_json_or_bytes)
 BYTES = ValueCodec("bytes", bytes, _encode_bytes)
 TEXT = ValueCodec("str", _decode_text, _encode_text)
 PICKLE = ValueCodec("pickle", _decode_pickle, pickle.dumps)
 
 
-def json_codec_of(hint: Any, role: Role = "value", constraint: Any = None) -> ValueCodec:
+def json_codec_of(
+    hint: Any, role: Role = "value", constraint: Any = None, on_converted: OnConverted | None = None
+) -> ValueCodec:
     """Return a JSON codec for a type hint, even if the hint is `str` or `bytes`. Raises TypeError if JSON cannot
     represent the type.
 
@@ -353,9 +366,9 @@ def json_codec_of(hint: Any, role: Role = "value", constraint: Any = None) -> Va
         if wants_pydantic(hint) or holds_model(hint):
             codec = pydantic_codec(full_hint, name, role)
         elif wants_pydantic(full_hint, anywhere=True):
-            codec = _checked_afterwards(json_codec(hint, name, role), full_hint)
+            codec = _checked_afterwards(json_codec(hint, name, role, on_converted), full_hint)
         else:
-            codec = json_codec(hint, name, role)
+            codec = json_codec(hint, name, role, on_converted)
     except NameError as error:  # an unresolvable hint on a field
         raise TypeError(f"the type hints in {name} cannot be resolved: {error}") from error
     return replace(codec, encode=lambda value: remove_marks(codec.encode(value))) if role == "key" else codec

@@ -14,8 +14,10 @@ import re
 from base64 import b64encode
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
+from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Callable, TypedDict, get_origin, get_type_hints
+from types import UnionType
+from typing import Annotated, Any, Callable, TypedDict, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 import msgspec.inspect
@@ -23,19 +25,21 @@ import msgspec.inspect
 from palm.payloads import marks
 from palm.payloads.flat_types import compile_checks, dataclass_fields, flat_type, is_vector
 from palm.payloads.json_times import NEEDS_TRUNCATION, truncate_times
+from palm.payloads.lost_types import OnConverted, lost_type_of
 from palm.payloads.numpy_codec import holds_array
 from palm.payloads.pydantic.codec import is_model, model_encoder, wants_pydantic
 from palm.payloads.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
 
 _SCALARS = frozenset((bool, int, float, str, type(None)))
+_NEED_NO_PREPARING = _SCALARS | {Decimal}
 _SETS = frozenset((set, frozenset, Set))
 _BINARY = (bytes, bytearray, memoryview)
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
-def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
+def json_codec(hint: Any, name: str, role: Role, on_converted: OnConverted | None = None) -> ValueCodec:
     """Return the JSON codec for a type hint. Raises TypeError if the hint contains a type that JSON cannot
-    represent.
+    represent. `on_converted` receives only dicts, because the hint describes the fields of any other row.
     """
     try:
         read = msgspec.json.Decoder(hint, dec_hook=_read_time).decode
@@ -67,6 +71,8 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     can_compare = not has_bytes and (is_row or not classes_with_defaults)
     if role == "key":  # its sets must be sorted
         can_compare &= _SETS.isdisjoint([*classes, *map(get_origin, parts)])
+    # The copy of a `dict[str, Decimal]` is equal, but the hint names no column.
+    is_typed_mapping = _is_mapping(hint) and any(map(lost_type_of, classes))
     scalar_class = hint if hint in (bool, int) else None
 
     def decode_plainly(payload: bytes) -> Any:
@@ -101,6 +107,8 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
                 if read(raw) == value and (not is_row or len(value.__dict__) == row_field_count):
                     if has_classes and raw.find(b"null") >= 0:  # NaN may be in a field that the class does not compare
                         check_finite(value)
+                    if is_typed_mapping and on_converted is not None:
+                        on_converted(value)
                     return raw
             except Exception:  # comparing arbitrary values may raise anything; the code below finds the cause
                 pass
@@ -117,6 +125,8 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
                 read(raw)
         except msgspec.DecodeError as error:
             raise TypeError(_describe_error(error)) from None
+        if on_converted is not None and isinstance(value, dict):
+            on_converted(value)
         return raw
 
     def decoder_for(payloads: Sequence[bytes]) -> Callable[[bytes], Any]:
@@ -129,6 +139,14 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     if has_times or has_bytes or classes_with_defaults:
         return ValueCodec(name, decode, fastest_encode, decoder_for)
     return ValueCodec(name, decode_plainly, fastest_encode, decoder_for)
+
+
+def _is_mapping(hint: Any) -> bool:
+    """Whether the hint is a mapping such as `dict[str, int]`, or a union or an annotated form of one."""
+    origin = get_origin(hint)
+    if origin in (Union, UnionType, Annotated):
+        return any(map(_is_mapping, get_args(hint)))
+    return isinstance(origin, type) and issubclass(origin, Mapping)
 
 
 def _is_recursive(kind: Any) -> bool:
@@ -201,7 +219,7 @@ def object_decoder(hints: Mapping[str, Any], required: Collection[str]) -> Calla
     return decode
 
 
-def encode_marked(value: Any, role: Role = "argument") -> bytes:
+def encode_marked(value: Any, role: Role = "argument", on_converted: OnConverted | None = None) -> bytes:
     """Encode a value without a hint as JSON. Raises TypeError for an unsupported type, and ValueError for a value that
     JSON would change, such as NaN.
     """
@@ -212,7 +230,10 @@ def encode_marked(value: Any, role: Role = "argument") -> bytes:
                 return raw
         except Exception:  # as in `json_codec`
             pass
-    return _encode_with_checks(value, role)
+    raw = _encode_with_checks(value, role)
+    if on_converted is not None:
+        on_converted(value)
+    return raw
 
 
 def encode_json(value: Any) -> bytes:
@@ -238,13 +259,15 @@ def _prepare(value: Any, role: Role) -> Any:
         return value
     if names := _field_names(kind):
         return _prepare_object(value, names, role)
+    if time_class(kind):
+        return exact_time(value) or value
     if isinstance(value, dict):
         if len(set(map(type, value))) > 1 and len(_read_plain(_ENCODER.encode(dict.fromkeys(value)))) < len(value):
             raise ValueError("two keys of a dict would become the same string: use keys of one type")
         if role == "argument" and type(next(iter(value), None)) is bytes and set(map(type, value)) == {bytes}:
             pairs = (b":".join(_encode_with_checks(part, role) for part in pair) for pair in value.items())
             return msgspec.Raw(b"{%b}" % b",".join(pairs))  # msgspec cannot write a key with a mark
-        return {key: item if type(item) in _SCALARS else _prepare(item, role) for key, item in value.items()}
+        return {key: item if type(item) in _NEED_NO_PREPARING else _prepare(item, role) for key, item in value.items()}
     if role == "key" and isinstance(value, set | frozenset):  # each process orders a set of strings differently
         items = [_prepare(item, role) for item in value]
         return sorted(items, key=lambda item: (len(raw := _ENCODER.encode(item)), raw))
@@ -254,8 +277,6 @@ def _prepare(value: Any, role: Role) -> Any:
         return [_prepare(item, role) for item in value]
     if isinstance(value, _BINARY) and value:
         return msgspec.Raw(b'"%b"%b' % (b64encode(value), marks.BASE64))
-    if time_class(kind):
-        return exact_time(value) or value
     if is_model(value):
         return msgspec.Raw(model_encoder(kind, role)(value))
     return value

@@ -86,6 +86,9 @@ class Parent(Protocol):
     def on_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         """Called when a task's function has set its progress. See `ProgressCallback`."""
 
+    def on_lost_types(self, message: Any) -> None:
+        """Called with a `palm.wire.monitoring.LostTypes` for a job's client, before the result that it describes."""
+
     def on_died(self, cause: str) -> None:
         """Called when the child process has exited. Its unfinished work is lost, and no further callbacks are made.
 

@@ -394,6 +394,7 @@ class Cluster:
                 begins=begins,
                 on_cleanup=parent.on_cleanup,
                 on_progress=parent.on_progress,
+                on_lost_types=parent.on_lost_types,
                 ring=ring,
                 wrap=wrap,
             )

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from palm.core.message import Frame, Monitoring
+from palm.payloads.lost_types import ColumnPath, LostType
 from palm.wire.control import encode_control
 
 MAX_REPORT_BYTES = 512 * 1024
@@ -113,14 +114,28 @@ class CancelJob(Struct, tag="cancel"):
     number: int
 
 
-MonitoringMessage = ClientReport | StatusQuery | InstanceReport | CancelJob
+class LostTypes(Struct, tag="lost types"):
+    """An instance's notice to a named job's client that results have decimals or times without a type hint. A worker
+    sends it through its leader. `origin` is that of the job's metadata.
+    """
+
+    client: str
+    origin: str
+    columns: list[tuple[ColumnPath, LostType]]
+
+
+MonitoringMessage = ClientReport | StatusQuery | InstanceReport | CancelJob | LostTypes
 
 _DECODER: msgspec.msgpack.Decoder[MonitoringMessage] = msgspec.msgpack.Decoder(MonitoringMessage)
 
 
 def encode_monitoring(message: MonitoringMessage) -> Frame:
     """Encode a monitoring message as a frame that can be passed to `Transport.send`."""
-    return (encode_control(Monitoring(msgspec.msgpack.encode(message))),)
+    return (encode_control(as_control(message)),)
+
+
+def as_control(message: MonitoringMessage) -> Monitoring:
+    return Monitoring(msgspec.msgpack.encode(message))
 
 
 def decode_monitoring(body: bytes) -> MonitoringMessage | None:

@@ -166,6 +166,7 @@ def test_key_over_a_limit_fails_alone_and_its_generator_is_closed():
     results, errors = run(finishing(rows), range(4), None)
     assert Counter(result[:1] for result in results) == {b"a": 65_536, b"c": 32}
     assert [error.kind for error in errors] == ["TooManyResults", "PayloadTooLarge"]
+    assert all('"Join many rows to a small table" in docs/from-beam-spark.md' in error.text for error in errors)
     assert sorted(closed) == [0, 1, 2, 3]
 
 

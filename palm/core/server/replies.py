@@ -7,8 +7,10 @@ always kept. The client's window bounds them.
 
 from __future__ import annotations
 
+from collections import deque
+
 from palm.core.effect import Effect, Send, SendControl
-from palm.core.event import Bounced, Yielded
+from palm.core.event import Bounced, NoticeDue, Yielded
 from palm.core.limits import QUEUED_BYTES, STALLED_QUEUE_BYTES
 from palm.core.message import Batch, JobId, Peer
 from palm.core.peers.callers import Callers
@@ -18,6 +20,9 @@ PAUSE_THRESHOLD_BYTES = STALLED_QUEUE_BYTES // 2
 """An instance stops running a client's messages while more than this many bytes of results are buffered for that
 client. When the buffer reaches this limit, at least twice as many bytes again are already in transit to the client.
 """
+
+MAX_HELD_NOTICES = 64
+"""The limit on the notices for clients that have yet to connect. They serve only warnings, so the oldest is dropped."""
 
 
 class Replies:
@@ -32,6 +37,7 @@ class Replies:
         self._limit = limit
         self._buffered: dict[Peer, list[Batch]] = {}
         self._bytes: dict[Peer, int] = {}
+        self._notices: deque[NoticeDue] = deque(maxlen=MAX_HELD_NOTICES)
         self._not_reading: set[Peer] = set()
         """The connected clients that have stopped reading results. Sending to a client that has stopped reading resumes
         at the client's next heartbeat.
@@ -49,6 +55,13 @@ class Replies:
         buffered if the client is not reading, because the function's final reply includes them again.
         """
         return [SendControl(event.client, event.results)] if self.is_reading(event.client) else []
+
+    def send_notice(self, event: NoticeDue) -> list[Effect]:
+        """Send a notice, or hold it. A client connects to a later stage only after that has got its first messages."""
+        if self.is_reading(event.client):
+            return [SendControl(event.client, event.notice)]
+        self._notices.append(event)
+        return []
 
     def is_reading(self, client: Peer) -> bool:
         return client in self._callers and client not in self._not_reading
@@ -71,8 +84,12 @@ class Replies:
         self._buffer(event.peer, event.batch, now)
 
     def resume(self, client: Peer, now: int) -> list[Effect]:
-        """Send the buffered results to a client that has connected."""
-        return [effect for batch in self.pop_buffered(client) for effect in self.send(batch, now)]
+        """Send the held notices and the buffered results to a client that has connected."""
+        effects: list[Effect] = []
+        for held in [held for held in self._notices if held.client == client]:
+            self._notices.remove(held)
+            effects.append(SendControl(client, held.notice))
+        return effects + [effect for batch in self.pop_buffered(client) for effect in self.send(batch, now)]
 
     def on_ping(self, client: Peer, now: int) -> list[Effect]:
         """Retry sending to a client that had stopped reading."""

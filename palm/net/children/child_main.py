@@ -155,6 +155,7 @@ class ChildMain:
                 begins=on_begin,
                 on_cleanup=on_cleanup,
                 on_progress=self._progress.add,
+                on_lost_types=partial(self.channel.send_event, "lost_types"),
             )
             if child_server.has_catalog:
                 self.channel.send_event("loaded")

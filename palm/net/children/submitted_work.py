@@ -49,6 +49,9 @@ class SubmittedWork:
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         raise AssertionError("the function runs in the worker process, which sends its own Progress")
 
+    def report_converted(self, result: object) -> None:
+        raise AssertionError("the worker process encodes its own results")
+
     def context(self, position: int) -> Work:
         """Return the context (the value for the `CURRENT` context variable) of the message at this position.
 

@@ -24,6 +24,7 @@ from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.logs.ring import RING, LogRing, store_record
 from palm.runtime.polling import wait_until
 from palm.runtime.user_code.results.routing import ResultStream
+from palm.wire.monitoring import LostTypes
 
 RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 """The backoff delay before starting another child process when child processes keep dying."""
@@ -72,6 +73,7 @@ class ChildPool:
         occupied: Callable[[str, int], None],
         marks: MarkCallback | None,
         on_progress: ProgressCallback,
+        on_lost_types: Callable[[LostTypes], None],
     ) -> None:
         """Create an empty pool.
 
@@ -102,6 +104,7 @@ class ChildPool:
         self.marks: MarkCallback = marks or (lambda name, header, sequence: None)
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
         self.on_progress = on_progress
+        self.on_lost_types = on_lost_types
         self._members: dict[PooledChild, None] = {}
         """The child processes that are running or starting."""
         self.idle: list[PooledChild] = []
@@ -492,6 +495,9 @@ class PooledChild:
 
     def on_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         self._pool.on_progress(fence, stage, value)
+
+    def on_lost_types(self, message: LostTypes) -> None:
+        self._pool.on_lost_types(message)
 
     def on_died(self, cause: str) -> None:
         self._end_streams(list(self._streams))

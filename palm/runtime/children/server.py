@@ -27,6 +27,7 @@ from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
+from palm.wire.monitoring import LostTypes
 
 YieldCallback = Callable[[Header, int, int, bytes], None]
 CleanupCallback = Callable[[Header, int], None]
@@ -137,6 +138,7 @@ class ChildServer:
         begins: BeginCallback | None = None,
         on_cleanup: CleanupCallback = lambda header, sequence: None,
         on_progress: ProgressCallback = lambda fence, stage, value: None,
+        on_lost_types: Callable[[LostTypes], None] = lambda message: None,
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
     ) -> None:
@@ -158,6 +160,7 @@ class ChildServer:
         functions = {name: wrap(all_functions[name]) for name in config.functions}
         self._outcomes = Outcomes(config, functions, now, None if yields is None else partial(_ParentStream, yields))
         self._outcomes.on_progress = on_progress
+        self._outcomes.lost_types.send = on_lost_types
         self.options = {name: options_of(function) for name, function in functions.items()}
         self._runner: Callable[[str, Options], Runner] = cache(
             partial(Runner, self._outcomes, begins=begins, ring=ring)

@@ -1,4 +1,6 @@
-"""Sorts the monitoring messages that reach a client: answers to its status queries, and requests to cancel a job."""
+"""Sorts the monitoring messages that reach a client: answers to its status queries, requests to cancel a job, and
+notices for its named jobs.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ from contextlib import contextmanager
 from typing import Callable, Iterator
 
 from palm.core.message import Peer
-from palm.wire.monitoring import CancelJob, InstanceReport, decode_monitoring
+from palm.wire.monitoring import CancelJob, InstanceReport, LostTypes, decode_monitoring
 
 
 class MonitoringInbox:
@@ -18,6 +20,8 @@ class MonitoringInbox:
         instances. The HTTP gateway is such a client. Publishing first ensures that the gateway's metrics include the
         calls that it has just answered.
         """
+        self.lost_type_receivers: dict[str, Callable[[LostTypes], None]] = {}
+        """The callback of each running named job, by its prefix. Any thread may change this."""
         self._queries: dict[int, dict[Peer, InstanceReport]] = {}
         self._last_number = 0
 
@@ -27,6 +31,8 @@ class MonitoringInbox:
                 self._queries[report.number][peer] = report
             case CancelJob(number=number):
                 self._on_cancel(number)
+            case LostTypes() as lost if receive := self.lost_type_receivers.get(lost.origin):
+                receive(lost)
 
     @contextmanager
     def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:

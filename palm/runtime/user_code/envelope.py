@@ -39,6 +39,9 @@ class Cancellable(Protocol):
     def is_cancelled(self, index: int) -> bool: ...
 
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None: ...
+
+    def report_converted(self, result: Any) -> None: ...
+
     def is_requested(self, index: int) -> bool: ...
 
     def mark_seen(self, index: int) -> None: ...
@@ -236,6 +239,10 @@ class _AllOf(Struct):
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         if (invocation := self.works[0].invocation) is not None:  # all report to the same place
             invocation.report_progress(fence, stage, value)
+
+    def report_converted(self, result: Any) -> None:
+        if (invocation := self.works[0].invocation) is not None:  # a batch seldom has the messages of several jobs
+            invocation.report_converted(result)
 
     def is_requested(self, index: int) -> bool:
         return all(invocation.is_requested(own) or invocation.is_cancelled(own) for invocation, own in self._messages())

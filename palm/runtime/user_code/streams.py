@@ -26,7 +26,6 @@ from palm.errors import BadRequest
 from palm.payloads.codecs import (
     CodecName,
     describe_hint,
-    encode_value,
     form_of,
     is_iterator_hint,
     is_json,
@@ -37,7 +36,12 @@ from palm.payloads.codecs import (
 from palm.payloads.declared import StringForm
 from palm.payloads.json_codec import encode_json
 from palm.runtime.user_code.declarations.options import options_of
-from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
+from palm.runtime.user_code.declarations.type_hints import (
+    decoder_and_encoder,
+    hints_of,
+    output_encoder,
+    with_reduce_codec,
+)
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.results.deferred_errors import DeferError, ResumeError
 from palm.runtime.user_code.results.routing import RefusedResult
@@ -332,8 +336,7 @@ def _output_encoder(
     encode_state: Function, result_hint: Any, name: str, codec_name: CodecName | None
 ) -> Callable[[Any, int], tuple[bytes | None, Any, int]]:
     """Return a function from a returned pair and a size limit to the encoded state, the results and their size."""
-    is_untyped = result_hint is None and codec_name is None
-    encode_result: Function = encode_value if is_untyped else decoder_and_encoder(result_hint, name, codec_name)[1]
+    encode_result = output_encoder(result_hint, name, codec_name)
 
     def encode(returned: Any, max_bytes: int) -> tuple[bytes | None, Any, int]:
         if not isinstance(returned, tuple) or len(returned) != 2:

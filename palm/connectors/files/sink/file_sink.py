@@ -44,7 +44,7 @@ from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
 
 if TYPE_CHECKING:
-    from palm.connectors.files.formats.parquet_writer import FolderSchema
+    from palm.connectors.files.formats.parquet_writer import FolderSchema, Schema
 
 LINGER_S = 5.0
 """How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
@@ -208,6 +208,7 @@ class FileSink:
             if self.format == "parquet" and self._folder is not None:
                 self._warn_of_pairs()
                 self._folder.write_parquet(output)
+                self._warn_of_text_columns()
                 return
             if self.format == "parquet" and has_tables(output.payloads):
                 self._write_table_part(output)
@@ -249,6 +250,24 @@ class FileSink:
     def _warn_of_pairs(self) -> None:
         if self._traits.has_columns and self._job.types:
             self._job.types.warn_of_pairs(self._location.url)
+
+    def _warn_of_text_columns(self) -> None:
+        types = self._job.types
+        if self.format != "parquet" or types is None or not types.lost:
+            return
+        from palm.connectors.files.sink.text_columns import warn_of_text_columns  # imports pyarrow
+
+        schema = self._schema_of_file() if self._is_single_file else self._folder_schema().load()
+        if schema is not None:
+            warn_of_text_columns(types, self._location.url, schema)
+
+    def _schema_of_file(self) -> Schema | None:
+        from pyarrow.parquet import read_schema
+
+        # As in `_check_published_file`, a read that serves only a warning must not stop the job.
+        with suppress(Exception), self._location.open_for_reading(self._target) as file:
+            return read_schema(file)
+        return None
 
     def _warn_if_binary(self, lines: bytes) -> None:
         try:
@@ -310,6 +329,7 @@ class FileSink:
         with self._translate_errors():
             if self._folder is not None:
                 self._folder.publish(attempts)
+                self._warn_of_text_columns()
             else:
                 rename_all(self._location, {f"{self.scratch}/{name}": self._place_of(id) for name, id, _ in attempts})
             if self._unchecked_suffix and attempts:
@@ -351,6 +371,7 @@ class FileSink:
         with self._translate_errors():
             if self._folder is not None:
                 self._folder.finish()
+                self._warn_of_text_columns()  # the notice of an earlier stage can arrive after the last write
                 return
             if self._is_single_file:
                 self._merge()
@@ -385,6 +406,7 @@ class FileSink:
         progress.finish()
         self._record_merge(merged, last)
         location.rename(f"{scratch}/{last}.merged", self._target)
+        self._warn_of_text_columns()
 
     def _write_file(
         self,

@@ -14,6 +14,7 @@ from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
 from palm.payloads.codecs import CodecName, Role, ValueCodec, codec_of
+from palm.payloads.lost_types import OnConverted
 
 MAX_CACHED_METHODS = 256
 
@@ -51,13 +52,16 @@ def defining_class(method: Callable[..., Any]) -> Any:
     return reduce(lambda outer, inner: getattr(outer, inner, None), path[:-1], found)
 
 
-def cached_codec(hint: Any, name: CodecName | None, role: Role) -> ValueCodec | None:
+def cached_codec(
+    hint: Any, name: CodecName | None, role: Role, on_converted: OnConverted | None = None
+) -> ValueCodec | None:
     """Return the result of `palm.payloads.codecs.codec_of`."""
     try:
         hash(hint)
     except TypeError:
-        return codec_of(hint, name, role)
-    return _codec(hint, repr(hint), name, role)  # equal hints may list the members of a union in different orders
+        return codec_of(hint, name, role, on_converted)
+    # Equal hints may list the members of a union in different orders.
+    return _codec(hint, repr(hint), name, role, on_converted)
 
 
 def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
@@ -133,8 +137,10 @@ def _can_wrap(value: object) -> bool:
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
-def _codec(hint: Any, text: str, name: CodecName | None, role: Role) -> ValueCodec | None:
-    return codec_of(hint, name, role)
+def _codec(
+    hint: Any, text: str, name: CodecName | None, role: Role, on_converted: OnConverted | None
+) -> ValueCodec | None:
+    return codec_of(hint, name, role, on_converted)
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)

@@ -24,6 +24,7 @@ from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.declarations.introspection import resolved_hints
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import Function, hints_of
+from palm.runtime.user_code.results.lost_types import note_converted
 
 
 def pair_codec_of(mapper: Function, function: Function, name: str) -> PairCodec:
@@ -60,7 +61,7 @@ def finish_hint(finish: Function) -> Any:
 def finish_codec_of(finish: Function) -> ValueCodec | None:
     """Return the codec for the results of `finish`, or None if each is encoded by its own type."""
     try:
-        return codec_of(finish_hint(finish), None, "result")
+        return codec_of(finish_hint(finish), None, "result", note_converted)
     except TypeError as error:
         raise BadRequest(f"the return hint of finish: {error}; use types that JSON has, or bytes") from error
 

@@ -76,6 +76,9 @@ class Invocation:
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         self._outcomes.on_progress(fence, stage, value)
 
+    def report_converted(self, result: Any) -> None:
+        self._outcomes.lost_types.examine(self.effect, result)
+
     def validate(self, outcome: bytes | Status | Split) -> None:
         """Raise RefusedResult if this kind of server does not allow the outcome."""
         self._outcomes.validate_result(self.effect, outcome, self.router)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -12,10 +13,11 @@ from palm.core.reduction.folding import UserCodeError
 from palm.core.reduction.keys import EncodedKey
 from palm.core.reduction.tables import FinishedKeys, Table
 from palm.errors import BadFrame
-from palm.payloads.codecs import encode_value
+from palm.payloads.codecs import encode_observed
 from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.declarations.pair_hints import finish_codec_of
 from palm.runtime.user_code.queues.map_encoding import KeyFailed
+from palm.runtime.user_code.results.lost_types import note_converted
 from palm.runtime.user_code.results.routing import RefusedResult
 
 MAX_KEY_ROWS = MAX_PARTS
@@ -24,6 +26,8 @@ MAX_KEY_BYTES = MAX_PAYLOAD_BYTES
 
 FULL_ANSWER_BYTES = 8 << 20
 """The size of the results at which an answer takes no further key. The last key's results must still fit."""
+
+_ADVICE = 'use a finer key, or for a join see "Join many rows to a small table" in docs/from-beam-spark.md'
 
 _ROW_OVERHEAD_BYTES = 5
 """The most that encoding a result in a table adds to it."""
@@ -35,7 +39,7 @@ class Finisher:
     def __init__(self, finish: Callable[[Any, Any], Any], pairs: PairCodec, max_result_bytes: int) -> None:
         codec = finish_codec_of(finish)
         self._finish = finish
-        self._encode = encode_value if codec is None else codec.encode
+        self._encode = partial(encode_observed, note_converted) if codec is None else codec.encode
         self._pairs = pairs
         self._max_result_bytes = max_result_bytes
 
@@ -101,7 +105,7 @@ class Finisher:
         size_bytes = 0
         for count, result in enumerate(yielded, 1):
             if count > MAX_KEY_ROWS:
-                text = f"got more than {MAX_KEY_ROWS} results from finish for one key (use a finer key)"
+                text = f"got more than {MAX_KEY_ROWS} results from finish for one key ({_ADVICE})"
                 raise RefusedResult("TOO_LARGE", "TooManyResults", text)
             if result is None:
                 continue
@@ -109,7 +113,7 @@ class Finisher:
             results.append(encoded)
             size_bytes += len(encoded)
             if size_bytes > MAX_KEY_BYTES:
-                text = f"got more than {MAX_KEY_BYTES} bytes from finish for one key (use a finer key)"
+                text = f"got more than {MAX_KEY_BYTES} bytes from finish for one key ({_ADVICE})"
                 raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
         return results
 
