@@ -30,6 +30,7 @@ from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation
 from tests.support import forked
 from tests.support.cluster import cluster
+from tests.support.recipe_outputs import RECIPE_OUTPUTS, record_outputs
 from tools import api
 
 ROOT = Path(__file__).parents[1]
@@ -143,14 +144,15 @@ def expected_values(text: str) -> dict[int, object]:
 
 @pytest.mark.parametrize("name", RUN)
 def test_examples_return_the_values_in_their_comments(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    run_examples(name, blocks(ROOT / "docs" / f"{name}.md", "python"))
+    written = run_examples(name, blocks(ROOT / "docs" / f"{name}.md", "python"))
+    assert written == RECIPE_OUTPUTS.get(name, {})
     warnings = [record.getMessage() for record in caplog.records if record.name == "palm.client.data"]
     announced = 1 if name == "nightly-jobs" else 0  # in the middle of its correction in two layers
     assert len(warnings) == announced, warnings
 
 
-def run_examples(name: str, texts: list[str]) -> None:
-    """Each server class on the page is started in the simulator, under its default name."""
+def run_examples(name: str, texts: list[str]) -> dict[str, list[str]]:
+    """Start each server class on the page in the simulator, under its default name. Return the rows in each sink."""
     module = ModuleType(f"docs_{name}")  # where type hints are looked up
     space: dict[str, Any] = vars(module)
     space.update({name: getattr(palm, name) for name in palm.__all__}, palm=palm)
@@ -159,6 +161,7 @@ def run_examples(name: str, texts: list[str]) -> None:
         patch.setitem(sys.modules, module.__name__, module)
         patch.setitem(sys.modules, "sentence_transformers", SimpleNamespace(SentenceTransformer=FakeModel))
         space["client"] = sim.client(timeout=60)
+        written = record_outputs(space["client"], patch)
         for text in texts:
             values = expected_values(text)
             for statement in ast.parse(text).body:
@@ -172,6 +175,7 @@ def run_examples(name: str, texts: list[str]) -> None:
                 if made is not None and issubclass(made, palm.RegisteredServer):
                     sim.serve(made, name=default_name(made.__name__), instances=2, service_s=0.001, allow_files=["/"])
     assert checked
+    return written
 
 
 def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
