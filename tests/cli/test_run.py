@@ -31,6 +31,7 @@ CLASS = "import palm\nclass S(palm.RegisteredServer): "
             f"{CLASS}\n def f(self, x, y): pass\n",
             ["missing a required argument: 'y'", "one list, a dict or a dataclass"],
         ),
+        (f"{CLASS}\n def f(self, request, context): pass\n", ["remove `context`, and use `self.message`"]),
         (
             f"{CLASS}\n def __init__(self, x): pass\n f = print\n",
             ["class S must be constructible without arguments", "'x'"],
