@@ -28,7 +28,7 @@ const actionButton = (label, action, id) => view.mayOperate &&
 
 function problemsView({problems, problem_count: total, instances}) {
   if (!problems.length) return [h("div.problem", h("h2", "No problems"), h("p", instances.length
-    ? "Every instance answers, and nothing has failed in the last minute." : withCode("No server is running yet. Start one with `palm run`.")))];
+    ? "Every instance answers, and no function is failing." : withCode("No server is running yet. Start one with `palm run`.")))];
   return [visibleRows("problems", problems, 6).map(problem => h(`div.problem.${problem.severity}`,
     h("h2", h("small", problem.severity), h("a", {href: `#${problem.section}`}, arrows(problem.title))),
     h("p", problem.cause), h("p", withCode(problem.advice)))), showAll("problems", problems, {count: 6, total})];
