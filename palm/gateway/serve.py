@@ -54,6 +54,8 @@ class ListenSettings:
     """True if the only clients that can reach the listening address are local processes and a TLS-terminating proxy."""
     grpc_port: int | None = None
     """The port for gRPC, or None to disable gRPC."""
+    grpc_services: Mapping[str, str] = field(default_factory=dict)
+    """The server of each gRPC service. If there are any, no other service of the user's is served."""
 
     def __post_init__(self) -> None:
         if not is_loopback(self.host) and not self.token_files:
@@ -64,6 +66,8 @@ class ListenSettings:
         for url in self.public_urls:
             if not re.fullmatch(r"https?://([\w.-]+|\[[\da-fA-F:.]+\])(:\d+)?(/.*)?", url):
                 raise BadRequest(f"--public-url {url!r} is not a URL such as https://palm.example.com")
+        if self.grpc_services and self.grpc_port is None:
+            raise BadRequest("--grpc-service requires --grpc-port")
         if self.tls_key and not self.tls_cert:
             raise BadRequest("--tls-key requires --tls-cert")
         if not (is_loopback(self.host) or self.tls_cert or self.behind_proxy):
@@ -120,7 +124,7 @@ async def serve(
         max_field_size=MAX_FIELD_BYTES,
         access_log=None,  # type: ignore[arg-type]  # None disables the log, although the annotation omits it
     )
-    rpc = None if settings.grpc_port is None else RpcServer(client, tokens, memory)
+    rpc = None if settings.grpc_port is None else RpcServer(client, tokens, memory, settings.grpc_services)
     followers = [asyncio.create_task(_follow(files.reload)) for files in (tokens, tls) if files is not None]
     try:
         context = None if tls is None else tls.context

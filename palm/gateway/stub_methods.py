@@ -1,21 +1,22 @@
 """Runs the methods of users' own gRPC services, such as `/shop.v1.AdService/GetAds`, as functions of PALM servers.
 
-The gateway has no schema. Requests and results pass through as bytes, and the names follow from the method's path.
-`palm.gateway.rpc` handles the connection.
+The gateway has no schema. Requests and results pass through as bytes, and the names follow from the method's path,
+or from `--grpc-service`. `palm.gateway.rpc` handles the connection.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
 from palm.core.route import Stage
 from palm.core.text.names import is_name
-from palm.errors import PalmError, WaitTimeout
+from palm.errors import BadRequest, FateUnknown, PalmError, WaitTimeout
 from palm.gateway.drain import Drain
 from palm.gateway.live_share import LiveShare
+from palm.gateway.problems import log
 from palm.gateway.remote import RemoteClient
 from palm.messaging.jobs.async_results import AsyncResults
 from palm.messaging.jobs.job import runner_of
@@ -25,6 +26,8 @@ from palm.wire.gateway import SERVICE
 
 AWS_HEALTH_CHECK = "/AWS.ALB/healthcheck"
 """The default probe of AWS's load balancer, which sends no token, and counts only UNIMPLEMENTED as healthy."""
+
+_SERVICE_NAME = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*", re.ASCII)
 
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 """Matches the positions between the words of a name such as `GetHTTPStatus`."""
@@ -40,22 +43,80 @@ _BYTES_OR_NONE: Any = bytes | None
 
 
 class StubMethod(NamedTuple):
-    """The server of a gRPC service, and the names that a method's function may have, in order of preference."""
+    """A method of a gRPC service, and the server that runs it."""
 
+    service: str
     server: str
     function_names: tuple[str, ...]
+    """The names that its function may have, in order of preference."""
+    is_named: bool
+    """Whether `--grpc-service` names the service, whose errors then have the codes that a gRPC server would give."""
 
 
-def parse_method(path: str) -> StubMethod | None:
-    """Return the target of a gRPC method's path, or None if no function may serve it."""
-    service, _, name = path.removeprefix("/").partition("/")
+class LiveStreamLost(PalmError):
+    """Wraps the `FateUnknown` of a named service's live stream that has had a result, so its reader may resume it."""
+
+    def __init__(self, error: FateUnknown) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+def parse_services(options: Sequence[str]) -> dict[str, str]:
+    """Return the server of each service, from the values of `--grpc-service`. Raises BadRequest for an invalid one."""
+    servers: dict[str, str] = {}
+    for option in options:
+        service, _, server = option.partition("=")
+        if not _SERVICE_NAME.fullmatch(service) or not is_name(server):
+            raise BadRequest(f"--grpc-service {option!r} is not SERVICE=SERVER, such as shop.v1.Payments=payments")
+        if service == SERVICE:
+            raise BadRequest(f"--grpc-service cannot name {SERVICE}, which the gateway always serves itself")
+        if servers.setdefault(service, server) != server:
+            raise BadRequest(f"--grpc-service names two servers for {service}: {servers[service]} and {server}")
+    return servers
+
+
+class StubRouter:
+    """Finds the server of a gRPC method. If `servers` names no service, it follows from the service's own name."""
+
+    def __init__(self, client: RemoteClient, servers: Mapping[str, str]) -> None:
+        self._client = client
+        self._servers = servers
+        self._first_services: dict[str, str] = {}
+        """The first service that reached each server."""
+        self._has_warned: set[str] = set()
+
+    def find_method(self, path: str) -> StubMethod | None:
+        """Return the target of a gRPC method's path, or None if no function may serve it."""
+        service, _, name = path.removeprefix("/").partition("/")
+        server = self._servers.get(service) if self._servers else _default_server(service, path)
+        if server is None or not is_name(name) or name.startswith("_"):  # those are PALM's built-in functions
+            return None
+        return StubMethod(service, server, (name, _snake_case(name), _camel_case(name)), bool(self._servers))
+
+    def warn_of_second_package(self, method: StubMethod) -> None:
+        """Warn once for each server that two packages reach, because one of them probably has other messages."""
+        server = method.server
+        # Only servers that exist are recorded, so callers cannot make the table grow.
+        if method.is_named or server in self._has_warned or not self._client.known_instances(server):
+            return
+        first = self._first_services.setdefault(server, method.service)
+        if first.rpartition(".")[0] != method.service.rpartition(".")[0]:
+            self._has_warned.add(server)
+            log.warning(
+                "the gRPC services %.200r and %.200r both reach the server %r, which may misread the requests of one: "
+                "name each service with --grpc-service SERVICE=SERVER",
+                first,
+                method.service,
+                server,
+            )
+
+
+def _default_server(service: str, path: str) -> str | None:
     # Clients probe for gRPC's own services, such as health checks and reflection, and need their answer at once.
     if service == SERVICE or service.startswith("grpc.") or path == AWS_HEALTH_CHECK:
         return None
     server = default_name(service.rpartition(".")[2])
-    if not is_name(server) or not is_name(name) or name.startswith("_"):  # those are PALM's built-in functions
-        return None
-    return StubMethod(server, (name, _snake_case(name), _camel_case(name)))
+    return server if is_name(server) else None
 
 
 async def run_method(
@@ -68,40 +129,42 @@ async def run_method(
     affinity: str | None,
     share_of: Callable[[JobRunner], LiveShare],
 ) -> AsyncGenerator[bytes]:
-    """Call the method's function, and yield the messages of its response.
+    """Call the method's function, and yield the messages of its response. Call `find_server` first.
 
     `time_left_s` returns the time until the call's gRPC deadline, if any. `share_of` returns a stream's memory.
     """
-    if not client.known_instances(method.server):
-        # The names and types of the functions are known only once the server has been found.
-        with drain.interruptible():
-            await _find_server(client, method.server, time_left_s())
     stage = _choose_function(client, method)
     declared, limit_s = client.declared_types(stage), _as_limit(time_left_s())
     options: dict[str, Any] = {"timeout": limit_s, "deadline": limit_s, "headers": headers, "affinity": affinity}
+    has_results = has_live_results = False
     try:
         if declared.is_unary:
             with drain.interruptible():
                 result = await client.call(str(stage), payload, returns=_BYTES_OR_NONE, **options)
             yield result or b""
             return
-        has_results = False
         async with aclosing(client.stream(str(stage), payload, **options)) as results:
             with share_of(runner_of(results.job)) as share:
                 while (result := await _next_result(results, drain)) is not None:
-                    has_results = True
+                    has_results, has_live_results = True, share.is_open
                     yield result
                     share.on_sent(result)
                     del result  # an idle stream must not keep its last result
         if declared.is_optional and not has_results:  # such as a `void` method in Java
             yield b""
     except PalmError as error:
+        # Before the first result, a retry policy would repeat the call, although its function may have run.
+        if method.is_named and has_live_results and isinstance(error, FateUnknown):
+            raise LiveStreamLost(error) from None
         client.forbid_retry(error, str(stage))
         raise
 
 
-async def _find_server(client: RemoteClient, server: str, time_left_s: float | None) -> None:
-    """Wait until the client knows the server's instances. Raises a PalmError if none registers in time."""
+async def find_server(client: RemoteClient, server: str, time_left_s: float | None) -> None:
+    """Wait until the client knows the server's instances, and so the names and types of its functions.
+
+    Raises a PalmError if none registers in time.
+    """
     if time_left_s is not None:
         time_left_s *= _SEARCH_SHARE
     try:

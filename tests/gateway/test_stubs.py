@@ -342,7 +342,8 @@ def test_server_on_the_page_answers_its_stub(shop: Generated, request_of: Any) -
     (shop.folder / "ads.py").write_text(source)
     with cluster() as made:
         made.serve(script=str(shop.folder / "ads.py"))
-        with grpc.insecure_channel(address(gateway(made, "--grpc-port", "0"))) as channel:
+        [option] = re.findall(r"--grpc-port 8081 --grpc-service (\S+)", PAGE.read_text(encoding="utf-8"))
+        with grpc.insecure_channel(address(gateway(made, "--grpc-port", "0", "--grpc-service", option))) as channel:
             ads = shop.stubs.AdServiceStub(channel)
             assert [ad.text for ad in ads.List(request_of(text="two boats"))] == ["two", "boats"]
             assert failure(ads.GetAds, request_of()).code() == StatusCode.NOT_FOUND

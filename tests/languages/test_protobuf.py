@@ -74,6 +74,26 @@ def test_stub_and_client_in_java_call_a_server_in_either_language(
     ]
 
 
+@pytest.mark.representative
+def test_health_client_in_java_checks_and_watches_a_service(path: str, tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("secret")
+    with cluster() as made:
+        server = made.serve()
+        options = "--grpc-service=shop.v1.Letters=letters", f"--token-file={tmp_path / 'token'}"
+        served = gateway(made, "--grpc-port", "0", *options)
+        command = [*JAVA_COMMAND, "-cp", path, "HealthClient", address(served), "shop.v1.Letters"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
+            try:
+                lines = [client.stdout.readline() for _ in range(4)]
+                assert lines == ["gateway SERVING\n", "service SERVING\n", "other NOT_FOUND\n", "watch SERVING\n"]
+                server.interrupt()
+                assert client.stdout.readline() == "watch NOT_SERVING\n"
+                served.gateway.interrupt()
+                assert client.stdout.read() == "end UNAVAILABLE\n"
+            finally:
+                client.kill()
+
+
 @pytest.mark.parametrize("function", ["getAds", "getLogo", "batched", "list"])
 @pytest.mark.parametrize(("text", "padding"), [("港", b""), ("x", bytes(range(256)) * 400)], ids=["short", "long"])
 def test_result_has_the_bytes_that_python_writes(

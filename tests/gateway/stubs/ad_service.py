@@ -52,6 +52,9 @@ class AdService(palm.RegisteredServer):
         self.events["charged"] += 1
         return self.fail(request)
 
+    def refuse(self, request: Request) -> Ad:
+        raise palm.ApplicationError("as asked", status=409, details=json.loads(request.text))
+
     def describe(self, request: Request) -> Ad:
         return Ad(text=json.dumps({"headers": dict(self.message.headers), "remaining": self.message.deadline_s}))
 
@@ -78,6 +81,7 @@ class AdService(palm.RegisteredServer):
     @palm.function(live=True)
     async def watch(self, request: Request) -> AsyncIterator[Ad]:
         """Yield `count` ads, and then fail with the status or stay silent."""
+        self.events[f"{request.text} started"] += 1
         try:
             for number in range(request.count):
                 self.events[f"{request.text} yielded"] += 1

@@ -1,0 +1,139 @@
+"""gRPC's own health client probes a gateway that has `--grpc-service`, and sends no token."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+from collections.abc import Iterator
+
+import grpc
+import pytest
+from grpc import StatusCode
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
+
+from palm.gateway.grpc_health import MAX_WATCHES, RECEIVE_SLOTS
+from tests.gateway.conftest import Served, gateway
+from tests.gateway.test_grpc import address
+from tests.gateway.test_stubs import failure
+from tests.support.aio import in_loop
+from tests.support.cluster import START_S, cluster
+
+OPTIONS = "--grpc-port=0", "--grpc-service=a.Letters=letters", "--grpc-service=a.Later=later"
+CHECK = "/grpc.health.v1.Health/Check"
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+    token = tmp_path_factory.mktemp("health") / "token"
+    token.write_text("secret")
+    with cluster() as made:
+        made.serve()
+        started = gateway(made, *OPTIONS, f"--token-file={token}")
+        with grpc.insecure_channel(address(started)) as channel:
+            assert "SERVING" in watch(channel, "a.Letters")
+        yield started
+
+
+@pytest.fixture
+def channel(served: Served) -> Iterator[grpc.Channel]:
+    with grpc.insecure_channel(address(served)) as opened:
+        yield opened
+
+
+def check(channel: grpc.Channel, service: str) -> str:
+    response = HealthStub(channel).Check(HealthCheckRequest(service=service), timeout=START_S)
+    return HealthCheckResponse.ServingStatus.Name(response.status)
+
+
+def watch(channel: grpc.Channel, service: str) -> Iterator[str]:
+    for response in HealthStub(channel).Watch(HealthCheckRequest(service=service), timeout=120):
+        yield HealthCheckResponse.ServingStatus.Name(response.status)
+
+
+def test_check_gives_the_status_of_each_named_service_and_of_the_gateway(channel: grpc.Channel) -> None:
+    names = "", "palm.gateway.v1.Gateway", "a.Letters", "a.Later"
+    assert [check(channel, name) for name in names] == ["SERVING", "SERVING", "SERVING", "NOT_SERVING"]
+    assert failure(channel.unary_unary("/a.Letters/Shout"), b"").code() == StatusCode.UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("name", ["letters", "b.Letters"])
+def test_other_names_are_unknown_even_if_such_a_server_runs(channel: grpc.Channel, name: str) -> None:
+    error = failure(check, channel, name)
+    assert (error.code(), error.details(), error.trailing_metadata()) == (StatusCode.NOT_FOUND, "unknown service", ())
+    assert next(watch(channel, name)) == "SERVICE_UNKNOWN"
+
+
+@pytest.mark.parametrize("data", [b"\xff", b"\x0a\x01\xff"])
+def test_other_bytes_are_an_invalid_argument(channel: grpc.Channel, data: bytes) -> None:
+    assert failure(channel.unary_unary(CHECK), data).code() == StatusCode.INVALID_ARGUMENT
+
+
+def test_watch_follows_the_instances(served: Served, channel: grpc.Channel) -> None:
+    statuses = watch(channel, "a.Later")
+    assert next(statuses) == "NOT_SERVING"
+    server = served.cluster.serve("--name", "later")
+    assert next(statuses) == "SERVING"
+    server.interrupt()
+    assert next(statuses) == "NOT_SERVING"
+
+
+def test_gateway_serves_from_the_registry_s_first_answer_until_it_stops() -> None:
+    """An outage changes nothing, and an open watch does not keep the gateway for its whole drain."""
+    with cluster() as made:
+        made.registry.process.send_signal(signal.SIGSTOP)
+        served = gateway(made, *OPTIONS, "--drain", "1000")
+        with grpc.insecure_channel(address(served)) as channel:
+            statuses, unknown = watch(channel, ""), watch(channel, "other")
+            assert (next(statuses), check(channel, ""), next(unknown)) == ("NOT_SERVING",) * 2 + ("SERVICE_UNKNOWN",)
+            made.registry.process.send_signal(signal.SIGCONT)
+            assert next(statuses) == "SERVING"
+            made.registry.kill()
+            assert check(channel, "") == "SERVING"
+            served.gateway.interrupt()
+            assert next(statuses) == "NOT_SERVING"
+            assert [failure(next, ended).code() for ended in (statuses, unknown)] == [StatusCode.UNAVAILABLE] * 2
+            assert served.gateway.wait() == 0
+
+
+def test_channel_with_its_own_health_check_avoids_a_service_without_an_instance(served: Served) -> None:
+    def call(service: str) -> StatusCode:
+        config = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": service}}
+        with grpc.insecure_channel(address(served), [("grpc.service_config", json.dumps(config))]) as channel:
+            return failure(channel.unary_unary("/a.Letters/Shout"), b"").code()
+
+    assert (call("a.Letters"), call("a.Later")) == (StatusCode.UNAUTHENTICATED, StatusCode.UNAVAILABLE)
+
+
+@in_loop
+async def test_watches_are_limited_but_checks_are_not(served: Served) -> None:
+    async def is_accepted(call) -> bool:
+        try:
+            return bool(await call.read())
+        except grpc.aio.AioRpcError as error:
+            assert error.code() == StatusCode.RESOURCE_EXHAUSTED
+            return False
+
+    fresh = gateway(served.cluster, *OPTIONS)
+    async with grpc.aio.insecure_channel(address(fresh)) as channel:
+        health, request, calls = HealthStub(channel), HealthCheckRequest(), []
+        while len(calls) < MAX_WATCHES:
+            calls += [health.Watch(request) for _ in range(64)]
+            assert all(await asyncio.gather(*map(is_accepted, calls[-64:])))
+        assert not await is_accepted(health.Watch(request))
+        assert (await health.Check(request)).status == HealthCheckResponse.SERVING
+        calls[0].cancel()
+        async with asyncio.timeout(START_S):
+            while not await is_accepted(health.Watch(request)):  # until the gateway has noticed
+                await asyncio.sleep(0.01)
+    fresh.gateway.kill()
+
+
+@in_loop
+async def test_probe_overtakes_requests_that_never_arrive(served: Served) -> None:
+    async with grpc.aio.insecure_channel(address(served)) as channel:
+        stalled = [channel.stream_unary(CHECK)() for _ in range(50 * RECEIVE_SLOTS)]
+        assert await next(asyncio.as_completed([call.code() for call in stalled])) == StatusCode.UNAVAILABLE
+        assert (await HealthStub(channel).Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
+        assert sum(call.done() for call in stalled) < len(stalled) // 2
