@@ -58,11 +58,12 @@ def test_front_serves_the_openai_client_once_the_model_has_loaded(tmp_path: Path
 
 
 def check_completions(client: openai.OpenAI) -> None:
-    def ask(question: str, **options: bool):
+    def ask(question: str | list[dict], **options: bool):
         return client.chat.completions.create(model="m", messages=[{"role": "user", "content": question}], **options)
 
     assert ask("one two").choices[0].message.content == "one two "
     assert [chunk.choices[0].delta.content for chunk in ask("one two", stream=True)] == ["one ", "two ", ""]
+    assert ask([{"type": "text", "text": "one"}]).choices[0].message.content == "one "
     with pytest.raises(openai.UnprocessableEntityError, match="please be polite"):
         ask("rude", stream=True)
     with pytest.raises(openai.APIError, match="HandlerFailed"):

@@ -4,6 +4,7 @@ import asyncio
 import json
 import time
 
+import httpx
 import pytest
 
 import palm
@@ -16,7 +17,7 @@ class Echo:
 
     def pieces(self, question):
         for word in question.split():
-            time.sleep(60 if word == "slowly" else 0.2)
+            time.sleep({"slowly": 60, "thinking": 3}.get(word, 0.2))
             if word == "rude":
                 raise palm.ApplicationError("please be polite", status=422)
             if word == "bug":
@@ -69,6 +70,7 @@ def test_upload_and_form_field_reach_the_model(web):
 def test_tokens_arrive_as_they_are_generated(sim, web):
     with web.client().stream("GET", "/tokens", params={"question": "one two three"}) as response:
         assert response.headers["content-type"].startswith("text/event-stream")
+        assert response.headers["x-accel-buffering"] == "no"
         arrivals = {}
         for event in events_of(response):
             arrivals[event["text"]] = sim.now
@@ -93,6 +95,29 @@ def test_model_stops_when_the_reader_leaves(sim, web):
     assert sim.client().call("chat._stats", b"", returns=dict)["in_flight"] == 1  # this call
 
 
+@pytest.mark.parametrize("route", ["/ask", "/tokens", "/v1/chat/completions"])
+def test_model_stops_when_the_caller_leaves_before_the_response_begins(sim, web, route):
+    question = "thinking " + "word " * 100
+    request = {
+        "/ask": {"data": {"question": question}, "files": {"document": b""}},
+        "/tokens": {"params": {"question": question}},
+        "/v1/chat/completions": {"json": {"model": "small", "messages": [{"role": "user", "content": question}]}},
+    }[route]
+    with pytest.raises(httpx.TimeoutException):
+        web.client(timeout=1).request("GET" if route == "/tokens" else "POST", route, **request)
+    sim.run(3)
+    assert sim.client().call("chat._stats", b"", returns=dict)["in_flight"] == 1  # this call
+
+
+def test_request_that_waits_for_a_slot_never_runs_if_its_caller_leaves(sim, web):
+    client = sim.client()
+    others = [client.stream("chat.answer", "word " * 20) for _ in range(4)]
+    with pytest.raises(httpx.TimeoutException):
+        web.client(timeout=1).get("/tokens", params={"question": "slowly"})
+    assert [len(list(pieces)) for pieces in others] == [20] * 4
+    assert client.call("chat._stats", b"", returns=dict)["in_flight"] == 1
+
+
 @pytest.mark.parametrize(
     ("question", "status", "message"),
     [("rude", 422, "please be polite"), ("bug", 502, "HandlerFailed"), ("slowly", 504, "WaitTimeout")],
@@ -114,3 +139,16 @@ def test_completion_has_openais_format(web):
     choices = [chunk["choices"][0] for chunk in chunks]
     assert [choice["delta"]["content"] for choice in choices] == ["one ", "two ", ""]
     assert choices[-1]["finish_reason"] == "stop"
+
+
+def test_content_may_be_a_list_of_text_parts(web):
+    def complete(*contents):
+        messages = [{"role": "user", "content": content} for content in contents]
+        return web.client().post("/v1/chat/completions", json={"model": "small", "messages": messages})
+
+    parts = [{"type": "text", "text": "one"}, {"type": "text", "text": "two"}]
+    [choice] = complete(parts, None, "three").json()["choices"]
+    assert choice["message"]["content"] == "one two three "
+    refusal = complete([{"type": "image_url", "image_url": {"url": "data:,"}}])
+    assert refusal.status_code == 400
+    assert refusal.json()["error"]["message"] == "this model reads only text, not 'image_url' parts"
