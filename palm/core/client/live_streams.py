@@ -6,6 +6,7 @@ sends the message again, and does not ask for it either, so an idle stream costs
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import Callable
 
@@ -35,6 +36,7 @@ class LiveStreams:
     _end: Callable[[JobState, int], list[Effect]]
     _streams: dict[int, _Stream] = field(default_factory=dict)
     """By job number. A stream whose message has ended stays until `close`."""
+    _streams_by_link: Counter[Link] = field(default_factory=Counter)
     _reminders: Reminders[_Stream] = field(default_factory=Reminders)
     """The streams that await a frame which shows that their latest report has arrived."""
 
@@ -95,16 +97,18 @@ class LiveStreams:
         """End the streams of instances that are still registered, but have been silent for so long that they would have
         forgotten this client.
         """
+        suspected = (link for link in self._streams_by_link if link.suspected)
+        silent = {link for link in suspected if now - link.last_received_at > FORGET_SILENT_CALLER_NS}
         effects: list[Effect] = []
-        for stream in list(self._streams.values()):
-            link = stream.link
-            if link.suspected and now - link.last_received_at > FORGET_SILENT_CALLER_NS and stream.job.open_messages:
+        for stream in list(self._streams.values()) if silent else ():
+            if stream.link in silent and stream.job.open_messages:
                 effects += self._end(stream.job, now)
         return effects
 
     def close(self, number: int) -> None:
         if (stream := self._streams.pop(number, None)) is not None:
             self._reminders.remove(stream)
+            self._streams_by_link -= Counter([stream.link])
 
     def _begin(self, peer: Peer, number: int, now: int) -> _Stream | None:
         job = self._jobs.get(number)
@@ -115,5 +119,6 @@ class LiveStreams:
             return None
         job.has_live_begun = True
         job.timeouts.suspend(flight, now)
+        self._streams_by_link[flight.link] += 1
         stream = self._streams[number] = _Stream(job, flight.link, LiveReceiver(job.id, job.header.live_window_bytes))
         return stream

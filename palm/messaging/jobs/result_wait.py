@@ -24,6 +24,11 @@ READY_TIMEOUT_S = 30.0
 STALL_TIMEOUT_S = 60.0
 """If the caller has set no timeout, a wait fails once no stage of the route has made progress for this long."""
 
+LIVE_POLL_INTERVAL_S = 30.0
+"""How often a reader without a timeout wakes up once its live stream has begun. Such a stream cannot stall, because the
+client ends it if its instance is silent, and thousands of readers may be waiting.
+"""
+
 
 class ResultWait:
     """Waits for the results or the end of one submitted job. The waiting methods are generators (see
@@ -119,6 +124,10 @@ class ResultWait:
             origin.wake = wake
             if origin.needs_polling:
                 max_s = min(max_s, CANCELLATION_POLL_S)
+        has_no_limit = timeout_s is None and origin is None and max_s == inf
+        if has_no_limit and job.is_live and job.number is not None and engine.has_live_begun(job.number):
+            yield LIVE_POLL_INTERVAL_S
+            return
         yield min(POLL_INTERVAL_S, remaining_s, max_s)
         if self._core.is_closed and job.number is None:
             raise client_closed_error()
