@@ -89,6 +89,8 @@ class Stream:
     read_bytes: int = 0
     outcome: int | None = None
     may_fail: bool = False
+    is_stopped: bool = False
+    """Whether the instance has stopped its generator for `drain=False`."""
 
     @property
     def has_room(self) -> bool:
@@ -149,7 +151,9 @@ class LiveStreamsModel(RuleBasedStateMachine):
         assert stream.outcome is None
         stream.outcome = status
         if status == Status.MANY:
-            assert not stream.is_running and len(stream.received) == len(stream.yielded)
+            assert not stream.is_running and not stream.is_stopped and len(stream.received) == len(stream.yielded)
+        elif stream.is_stopped and not stream.may_fail:
+            assert status == Status.UNKNOWN_FATE and len(stream.received) == len(stream.yielded)
         else:
             assert stream.may_fail, f"the stream has ended with {Status(status).name}, without a reason"
 
@@ -213,7 +217,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
     def produce(self, index: int, count: int, size: int) -> None:
         stream = self.stream(index)
         first = len(stream.yielded)
-        while stream.is_running and stream.has_room and len(stream.yielded) < first + count:
+        while stream.is_running and not stream.is_stopped and stream.has_room and len(stream.yielded) < first + count:
             result = Result(b"%d" % len(stream.yielded))
             result.size = size
             stream.yielded.append(result)
@@ -250,6 +254,16 @@ class LiveStreamsModel(RuleBasedStateMachine):
         if stream.is_running and stream.outcome is None and len(stream.received) < len(stream.yielded):
             reach("an end with results in transit")
         self.end_generator(stream)
+
+    @rule(index=STREAMS)
+    def stop(self, index: int) -> None:
+        """The generator may then stay blocked, or end as if it were complete."""
+        stream = self.stream(index)
+        if stream.is_running and not stream.is_stopped:
+            if stream.outcome is None and len(stream.received) < len(stream.yielded):
+                reach("a stop with results in transit")
+            stream.is_stopped = True
+            self.post(SERVER, LiveYielded(stream.invoke_id, [], is_stopped=True))
 
     @precondition(lambda self: self.may_end_streams)
     @rule(index=STREAMS)
@@ -342,6 +356,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
         for client in self.server._live.clients.values():
             senders = [stream.sender for stream in client.streams.values()]
             assert sum(sender.in_transit_bytes for sender in senders) < MAX_IN_TRANSIT_BYTES + LARGEST
+            assert client.in_transit_bytes == sum(sender.in_transit_bytes for sender in senders)
             if any(sender.has_unsent for sender in senders):
                 reach("results that wait for the connection")
 
@@ -363,7 +378,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
         def is_caught_up(stream: Stream) -> bool:
             if stream.outcome is not None:
                 return stream.is_abandoned or not stream.is_running
-            is_open = stream.is_running and not stream.is_abandoned
+            is_open = stream.is_running and not stream.is_abandoned and not stream.is_stopped
             return is_open and stream.has_room and stream.read == len(stream.yielded)
 
         if self.is_stopping:  # the notice may have been lost, but the instance also exits
@@ -391,6 +406,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
     "results after a resend",
     "a repeated report",
     "an end with results in transit",
+    "a stop with results in transit",
     "results that wait for the connection",
 )
 class TestLiveStreams(LiveStreamsModel.TestCase):

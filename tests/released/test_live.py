@@ -1,7 +1,10 @@
 """Live streams on real processes: earlier releases' clients are refused, and a kill or a stop ends a stream."""
 
+import http.client
+import json
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,7 +12,7 @@ import pytest
 import palm
 from tests.released.test_together import RELEASES
 from tests.released.trees import tree_of
-from tests.support.cluster import cluster
+from tests.support.cluster import START_S, cluster, wait_until
 
 SERVER = """
 import itertools, pathlib, threading
@@ -27,6 +30,12 @@ class Feed(palm.RegisteredServer):
         yield b"0"
         threading.Event().wait()
 
+    @palm.function(live=True, drain=False, concurrency=2)
+    def quiet(self, payload):
+        yield from (b"0", b"1", b"2")
+        pathlib.Path(payload.decode()).touch()
+        threading.Event().wait()
+
     def echo(self, payload):
         return payload
 """
@@ -41,6 +50,16 @@ with palm.Client(sys.argv[1]) as client:
         except palm.PalmError as error:
             print(error)
 """
+OLD_READER = """
+import sys, palm
+with palm.Client(sys.argv[-1]) as client:
+    received = []
+    try:
+        received.extend(map(int, client.stream("feed.quiet", sys.argv[1].encode())))
+    except palm.FateUnknown:
+        print("cut after", received)
+"""
+FIRST_WITH_LIVE_STREAMS = "05a6e51a"
 
 
 @pytest.fixture
@@ -91,3 +110,26 @@ def test_earlier_client_is_refused_before_the_generator_starts(
     assert "cannot run as a call, a job or a task: read it with `stream`" in output
     assert "this client cannot read: upgrade it" in output
     assert not started.exists()
+
+
+def test_stop_ends_the_streams_of_an_earlier_reader_and_gateway(script: str, tmp_path: Path, run_folder: Path) -> None:
+    """The generators stay blocked and the drain has an hour, so only `drain=False` can end the streams."""
+    tree, direct, relayed = tree_of(FIRST_WITH_LIVE_STREAMS, run_folder), tmp_path / "direct", tmp_path / "relayed"
+    (tree / "live_reader.py").write_text(OLD_READER)
+    (tree / "live_gateway.py").write_text("import runpy; runpy.run_module('palm', run_name='__main__')")
+    with cluster() as deployment:
+        server = deployment.serve("--drain", "3600", script=script)
+        reader = deployment.start(str(direct), script=str(tree / "live_reader.py"))
+        gateway = deployment.start("gateway", "--port", "0", script=str(tree / "live_gateway.py"))
+        address = gateway.wait_for("serves at").partition("serves at http://")[2].split()[0].rstrip("/")
+        with closing(http.client.HTTPConnection(address, timeout=START_S)) as connection:
+            connection.request("POST", "/stream/feed.quiet", str(relayed).encode())
+            wait_until(lambda: direct.exists() and relayed.exists(), START_S, lambda: reader.output + gateway.output)
+
+            server.interrupt()
+
+            *results, error = map(json.loads, connection.getresponse().read().splitlines())
+        reader.wait_for("cut after [0, 1, 2]")
+        server.kill()
+    assert results == [{"text": text} for text in "012"]
+    assert error["error"]["error"] == "FateUnknown"

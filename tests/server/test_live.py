@@ -18,6 +18,7 @@ from palm.core.client.node import ClientNode
 from palm.core.control import LiveReport, LiveResults
 from palm.core.event import ControlReceived
 from palm.core.live.limits import FIRST_WINDOW_BYTES, FIRST_WINDOW_RESULTS, MAX_WINDOW_RESULTS
+from palm.core.server.live_streams import MAX_IN_TRANSIT_BYTES
 from palm.core.server.node import ServerNode
 from palm.errors import BadRequest, DeadlineExpired, WaitTimeout
 from palm.runtime.user_code.declarations.functions import functions_of
@@ -349,6 +350,37 @@ def test_reader_that_was_taken_for_dead_learns_that_its_stream_is_over(sim, log:
 
     assert (log.starts, log.ends, results.job.ledger.failed) == (1, 1, 1)
     assert read_until(FateUnknown, results) == []
+
+
+def test_reader_whose_connection_returns_learns_that_its_quiet_stream_is_over(sim, log: Log) -> None:
+    """No frame of the stream is due in either direction, so only the client's check can reveal the loss."""
+    client = sim.client()
+    results = client.stream("feed.count_async", {"every": 1_000}, timeout=30)
+    assert next(results) == b"0"
+    sim.run(2)
+
+    sim.cut("client <-> feed[0]", 15)
+    sim.cut("client <-> registry", 15)
+    sim.run(14)
+    assert log.ends == 1
+
+    assert read_until(FateUnknown, results) == []
+
+
+def test_abandoned_streams_give_back_their_share_of_the_connection(sim) -> None:
+    """Each is closed with a whole window in transit. Together, that is more than a client may have unconfirmed."""
+    client = sim.client(timeout=10)
+    sim.inject("slow", link="client <-> feed[0]", by=0.05, seconds=100)
+    lasting = client.stream("feed.count_async", {"to": 30, "every": 1})  # keeps the instance's record of this client
+    assert next(lasting) == b"0"
+
+    for _ in range(2 + MAX_IN_TRANSIT_BYTES // FIRST_WINDOW_BYTES):
+        abandoned = client.stream("feed.count_async", {"size": FIRST_WINDOW_BYTES})
+        sim.run(0.01)
+        abandoned.close()
+        sim.run(1)
+
+    assert numbers(lasting) == list(range(1, 30))
 
 
 @pytest.mark.parametrize("secure_at", [0, 12])

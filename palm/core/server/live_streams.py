@@ -6,8 +6,10 @@ A stream is in one of these states. In each, the end of its job removes it.
     running     its generator starts                the generator ends, or the instance cuts the stream
     finished    its generator has ended             the client has confirmed every result
     answered    the message's outcome is sent       the job ends; until then, the outcome is repeated
+    stopped     a drain begins, with `drain=False`  the job ends; once every result is confirmed, the cut is repeated
 
-The outcome is held back while a stream is finished, so it cannot overtake a result.
+The outcome is held back while a stream is finished, so it cannot overtake a result. A stopped stream ends with a cut
+instead of an outcome, because its generator may be blocked, or may return normally when it sees the cancellation.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ class _Stream:
     accepted: AcceptedBatch
     outcome: Finished | None = None
     is_answered: bool = False
+    is_stopped: bool = False
     unreported_bytes: int = 0
     """The size of the results that were sent since the stream last asked for a report."""
 
@@ -81,6 +84,9 @@ class LiveStreams:
             client.turns.append(stream)
         stream.sender.add(event.results)
         self._reminders.add(stream, now)
+        if event.is_stopped:
+            stream.is_stopped = True
+            return self._request_confirmation(stream) + self._send(client)
         return self._send(client)
 
     def on_finished(self, event: Finished, now: int) -> list[Effect]:
@@ -90,9 +96,11 @@ class LiveStreams:
         if stream is None:  # the generator did not start, or the job has ended
             return self._completion.on_finished(event, now)
         stream.outcome = event
+        if stream.is_stopped:
+            return []
         if stream.sender.is_confirmed:
             return self._answer(stream, now)
-        return [] if stream.sender.has_unsent else [SendControl(job.client, stream.sender.probe())]
+        return self._request_confirmation(stream)
 
     def on_report(self, peer: Peer, report: LiveReport, now: int) -> list[Effect]:
         job = JobId(peer, report.incarnation, report.number)
@@ -108,6 +116,8 @@ class LiveStreams:
             effects.append(AllowResults(stream.invoke_id, sender.max_results, sender.max_bytes))
         if not sender.is_confirmed:
             self._reminders.restart(stream, now)
+        elif stream.is_stopped:
+            effects.append(cut_notice(job))  # the reminder stays, so that a lost notice leads to another report
         elif stream.outcome is None:
             self._reminders.remove(stream)
         elif not stream.is_answered:
@@ -125,7 +135,7 @@ class LiveStreams:
         return effects
 
     def unanswered(self) -> list[JobId]:
-        """Return the jobs of the streams that are running or finished."""
+        """Return the jobs of the streams that are running, finished or stopped."""
         streams = (stream for client in self.clients.values() for stream in client.streams.values())
         return [stream.sender.job for stream in streams if not stream.is_answered]
 
@@ -175,13 +185,19 @@ class LiveStreams:
             client.in_transit_bytes += size_bytes
             stream.unreported_bytes += size_bytes
             others_bytes = client.in_transit_bytes - sender.in_transit_bytes
-            if max(stream.unreported_bytes, others_bytes) > REPORT_ABOVE_BYTES or stream.outcome is not None:
+            is_ending = stream.is_stopped or stream.outcome is not None
+            if is_ending or max(stream.unreported_bytes, others_bytes) > REPORT_ABOVE_BYTES:
                 stream.unreported_bytes = 0
                 frame = frame._replace(wants_report=True)
             effects.append(SendControl(sender.job.client, frame))
             if sender.has_unsent:
                 client.turns.append(stream)
         return effects
+
+    def _request_confirmation(self, stream: _Stream) -> list[Effect]:
+        """Ask for a report on a stream that has all its results. If some are unsent, their frames will ask for it."""
+        sender = stream.sender
+        return [] if sender.has_unsent else [SendControl(sender.job.client, sender.probe())]
 
     def _answer(self, stream: _Stream, now: int) -> list[Effect]:
         assert stream.outcome is not None, "only a finished stream is answered"

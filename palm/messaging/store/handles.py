@@ -14,6 +14,7 @@ from palm.messaging.store.operations import Change as Change
 from palm.messaging.store.operations import StoreOperations as StoreOperations
 from palm.messaging.store.operations import Version as Version
 from palm.messaging.store.operations import ttl_ms
+from palm.runtime.user_code.envelope import CURRENT
 
 Value = TypeVar("Value")
 
@@ -316,9 +317,13 @@ class _WatchBase:
             if self._version == version and not self._pending:  # or else another reader has received these changes
                 self._reported_version = version
                 self._pending, self._version = found
+            self._after_request()
         change = self._pending.pop(0)
         self._reported_version = change.version
         return change
+
+    def _after_request(self) -> None:
+        """Called after each reply of the store, which comes within about 2 s even if nothing changes."""
 
 
 class Watch(_WatchBase, Iterator[Change]):
@@ -327,6 +332,12 @@ class Watch(_WatchBase, Iterator[Change]):
     def __next__(self) -> Change:
         change: Change = self._run_steps(self._next)
         return change
+
+    def _after_request(self) -> None:
+        # Only a blocking watch needs this, because an asynchronous generator's task is cancelled instead.
+        work = CURRENT.get()
+        if work is not None and work.close_if_abandoned is not None:
+            work.close_if_abandoned()
 
 
 class AsyncStore(_StoreBase):

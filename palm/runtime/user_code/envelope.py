@@ -108,6 +108,8 @@ class Work(Struct):
     """The calls that the function has made, by the index of their message."""
     progress: dict[int, bytes] | None = None
     """The last values of `set_progress`, by the index of their message."""
+    close_if_abandoned: Callable[[], None] | None = None
+    """For a `def` live generator, what a wait without an end must call periodically. It may raise GeneratorExit."""
 
     @property
     def event_id(self) -> str:

@@ -40,6 +40,7 @@ class Options:
     at_most_once: bool = False
     """Always True for a function with `live`."""
     live: bool = False
+    drain: bool = True
     concurrency: int | None = None
     """The maximum number of concurrent calls. If this is None, `def` functions run one at a time and `async def`
     functions have no limit.
@@ -156,6 +157,7 @@ def function(
     cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
     live: bool = False,
+    drain: bool = True,
 ) -> Callable[[F], F]: ...
 
 
@@ -180,6 +182,7 @@ def function(
     cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
     live: bool = False,
+    drain: bool = True,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
@@ -226,6 +229,7 @@ def function(
             whatever `codec` is.
         live: Make a generator wait for its reader, and keep no results, so that it may yield any number of them. It can
             only be read with `stream`. It never runs again: if its instance stops, the reader gets `FateUnknown`.
+        drain: With False, a graceful stop ends a live stream at once, after its results so far.
 
     Returns:
         The method itself, with the options attached.
@@ -249,6 +253,7 @@ def function(
         name = getattr(decorated, "__name__", repr(decorated))
         _check_integer(name, "retries", retries, 0, MAX_RETRIES)
         _check_live(name, live, retries, batch, process)
+        _check_drain(name, drain, live)
         if concurrency is not None:
             _check_integer(name, "concurrency", concurrency, 1, MAX_CONCURRENCY)
         if batch is not None:
@@ -282,6 +287,7 @@ def function(
             timeout_ns=None if timeout is None else nanoseconds(name, "timeout", timeout),
             at_most_once=at_most_once or live,
             live=live,
+            drain=drain,
             concurrency=concurrency,
             batch=batch,
             bisect=bisect,
@@ -376,6 +382,15 @@ def _check_live(name: str, live: object, retries: int, batch: int | None, proces
         raise BadRequest(
             f"{subject} process=True, but a child process cannot wait for the reader: remove process=True, and call "
             "another function that has it for the CPU-bound work"
+        )
+
+
+def _check_drain(name: str, drain: object, live: bool) -> None:
+    if not isinstance(drain, bool):
+        raise BadRequest(f"function {name!r}: drain is {drain!r}; expected True or False")
+    if not drain and not live:
+        raise BadRequest(
+            f"function {name!r} has drain=False, which ends only live streams: add live=True, or remove drain"
         )
 
 

@@ -7,6 +7,7 @@ cancellation and statistics therefore work as for any message.
 from __future__ import annotations
 
 import logging
+import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Sized
 from functools import partial
@@ -21,7 +22,7 @@ from palm.ports.host import Host, Timer
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.envelope import CURRENT, Work
-from palm.runtime.user_code.python_internals import running_loop, yield_to_loop
+from palm.runtime.user_code.python_internals import callers_stack, is_cleanup_frame, running_loop, yield_to_loop
 from palm.runtime.user_code.queues.invocation import Invocation
 
 SHARE_FRAME_NS = 1_000_000
@@ -42,13 +43,21 @@ class LiveOutlets:
         self._abandon = abandon
         self._outlets: dict[int, _Outlet] = {}
         """By `Invoke.invoke_id`."""
+        self._is_draining = False
 
-    def open(self, effect: Invoke) -> None:
+    def open(self, effect: Invoke, options: Options) -> None:
         """Prepare for a stream whose message is about to be queued."""
-        outlet = self._outlets[effect.invoke_id] = _Outlet(self._host, self._post, effect, self._outlets)
+        outlet = self._outlets[effect.invoke_id] = _Outlet(self._host, self._post, effect, options, self._outlets)
         if effect.expires is not None:
             # The generator may be idle, and the client's cancellation may be lost.
-            outlet.expiry = self._host.call_at(effect.expires, partial(self._abandon, effect.batch.header.job))
+            outlet.expiry = self._host.call_at(effect.expires, partial(self._abandon, outlet.job))
+
+    def on_drain(self) -> None:
+        """End the streams that have `drain=False`. Those that are still queued go back to their clients instead."""
+        self._is_draining = True
+        for outlet in list(self._outlets.values()):
+            if outlet.has_started:
+                self._apply_drain_option(outlet)
 
     def allow(self, effect: AllowResults) -> None:
         if (outlet := self._outlets.get(effect.invoke_id)) is not None:
@@ -73,14 +82,26 @@ class LiveOutlets:
         def consume(payload: bytes) -> None:
             work, outlet = self._current()
             if outlet is not None:
+                self._host.submit(partial(self._on_start, outlet))
                 outlet.consume(work, function(payload))
 
         async def consume_async(payload: bytes) -> None:
             work, outlet = self._current()
             if outlet is not None:
+                self._host.submit(partial(self._on_start, outlet))
                 await outlet.consume_async(work, function(payload))
 
         return consume_async if awaits else consume
+
+    def _on_start(self, outlet: _Outlet) -> None:
+        outlet.announce()
+        if self._is_draining:  # the generator had left its queue just before the drain
+            self._apply_drain_option(outlet)
+
+    def _apply_drain_option(self, outlet: _Outlet) -> None:
+        if not outlet.options.drain:
+            self._abandon(outlet.job)  # first, so that the generator cannot get past a `yield` whose result is dropped
+            outlet.stop()
 
     def _current(self) -> tuple[Work, _Outlet | None]:
         """Return the running message and its outlet, which is None if the message has already timed out."""
@@ -104,7 +125,11 @@ class _Outlet:
     There is no lock. Each side sets its own fields before it reads the other's, so at least one of them sees both.
     """
 
-    def __init__(self, host: Host, post: Callable[..., None], effect: Invoke, all_outlets: Sized) -> None:
+    def __init__(
+        self, host: Host, post: Callable[..., None], effect: Invoke, options: Options, all_outlets: Sized
+    ) -> None:
+        self.job = effect.batch.header.job
+        self.options = options
         self._host = host
         self._post = post
         self._all_outlets = all_outlets
@@ -117,6 +142,7 @@ class _Outlet:
         # Written on the event loop.
         self.max_results, self.max_bytes = first_window(effect.batch.header.live_window_bytes)
         self.expiry: Timer | None = None
+        self.has_started = False
         self._is_closed = False
         self._next_frame_at = 0
         self._delay: Timer | None = None
@@ -142,9 +168,17 @@ class _Outlet:
         if is_late and outcome.statuses is not None and outcome.statuses[0] in (Status.UNKNOWN_FATE, Status.EMPTY):
             outcome.statuses[0] = Status.EXPIRED  # the generator was closed, or may have returned early
 
-    def _announce(self) -> None:
+    def announce(self) -> None:
+        self.has_started = True
         if not self._is_closed:
             self._post(LiveYielded(self._invoke_id, []))
+
+    def stop(self) -> None:
+        """Send the results so far as the stream's last, without waiting for the generator, which may be blocked."""
+        self._send_now()
+        if not self._is_closed:
+            self._is_closed = True
+            self._post(LiveYielded(self._invoke_id, [], is_stopped=True))
 
     def _send_soon(self) -> None:
         if self._host.now() >= self._next_frame_at:
@@ -166,20 +200,22 @@ class _Outlet:
 
     def consume(self, work: Work, results: Any) -> None:
         invocation, signal = cast(Invocation, work.invocation), self._host.create_signal()
-        self._host.submit(self._announce)
+        if self.options.cancellable is not False:
+            work.close_if_abandoned = partial(_close_if_abandoned, invocation)
         try:
             for result in results:
                 if self._add(invocation, result):
                     continue
                 while self._must_wait(invocation, signal.set):
                     signal.wait(None)
+        except GeneratorExit as closed:
+            raise JobCancelled("the live stream has ended") from closed
         finally:
             if isinstance(results, Generator):
                 results.close()
 
     async def consume_async(self, work: Work, results: AsyncGenerator[Any, None]) -> None:
         invocation, loop = cast(Invocation, work.invocation), running_loop()
-        self._host.submit(self._announce)
         work.is_generating, work.busy_checks = True, set()  # see `Work.take_interrupt`
         try:
             async for result in results:
@@ -236,6 +272,22 @@ class _Outlet:
             return True
         self._wake = None
         return False
+
+
+def _close_if_abandoned(invocation: Invocation) -> None:
+    """Close the calling generator where it waits, if its stream has ended.
+
+    GeneratorExit is what it would get at a `yield`, and passes through a loop that retries after any `Exception`.
+    """
+    if not invocation.unwanted:
+        return
+    stack = callers_stack()
+    codes = [frame.f_code for frame in stack]
+    if _Outlet.consume.__code__ not in codes:
+        return  # a thread that the generator has started may serve other readers too
+    is_closing = isinstance(sys.exception(), GeneratorExit | JobCancelled)
+    if not is_closing and not any(map(is_cleanup_frame, stack[: codes.index(_Outlet.consume.__code__)])):
+        raise GeneratorExit("the reader of this live stream has left")
 
 
 def _resolve(future: Any) -> None:
