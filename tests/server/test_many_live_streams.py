@@ -2,7 +2,6 @@
 
 import asyncio
 import cProfile
-import pstats
 from collections.abc import AsyncIterator
 
 import pytest
@@ -20,38 +19,49 @@ class Feed(RegisteredServer):
         await asyncio.sleep(100_000)
 
 
-def count_calls(streams: int, pause_s: float, **options) -> int:
-    """Return the function calls of client and server, while readers arrive `pause_s` apart and are then cut."""
+def count_calls(streams: int, pause_s: float = 0, **options) -> dict[str, int]:
+    """Return the function calls of client and server while readers arrive `pause_s` apart, and while they are cut."""
+    readers, calls = [], {}
 
-    async def read(client) -> None:
+    async def read() -> None:
         with pytest.raises(FateUnknown):
             async for _ in client.stream("feed.quiet", {}, **options):
                 pass
 
-    async def arrive_and_stop(client) -> None:
-        readers = []
+    async def arrive() -> None:
         for _ in range(streams):
-            readers.append(asyncio.create_task(read(client)))
+            readers.append(asyncio.create_task(read()))
             await asyncio.sleep(pause_s)
         await asyncio.sleep(0.1)
-        await client.drain("feed")
+
+    async def wait_for_cuts() -> None:
         await asyncio.gather(*readers)
+
+    def measure(phase: str, coroutine) -> None:
+        profile = cProfile.Profile()
+        profile.runcall(sim.complete, coroutine)
+        calls[phase] = sum(entry.callcount for entry in profile.getstats())
 
     with simulate(Feed, seed=1) as sim:
         client = sim.async_client()
         sim.complete(client.call("feed._stats", b""))
-        profile = cProfile.Profile()
-        profile.runcall(sim.complete, arrive_and_stop(client))
-    return pstats.Stats(profile).total_calls
+        measure("opening", arrive())
+        sim.drain("feed[0]")
+        measure("cutting", wait_for_cuts())
+    return calls
 
 
 @pytest.mark.parametrize(
-    ("pause_s", "options"), [(0.05, {}), (0, {}), (0.05, {"deadline": 600})], ids=["gradual", "burst", "deadline"]
+    ("pause_s", "options"),
+    [(0.05, {}), *(pytest.param(*case, marks=pytest.mark.long) for case in [(0, {}), (0.05, {"deadline": 600})])],
+    ids=["gradual", "burst", "deadline"],
 )
 def test_ten_times_the_streams_cost_at_most_twelve_times_as_much(pause_s: float, options: dict) -> None:
     count_calls(1, pause_s, **options)  # for the imports
+    few, many = count_calls(20, pause_s, **options), count_calls(200, pause_s, **options)
 
-    assert count_calls(200, pause_s, **options) <= 12 * count_calls(20, pause_s, **options)
+    assert many["opening"] <= 12 * few["opening"]
+    assert many["cutting"] <= 12 * few["cutting"]
 
 
 def test_each_quiet_stream_ends_at_its_own_deadline() -> None:
