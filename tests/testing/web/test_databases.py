@@ -11,7 +11,8 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from palm.testing import explore
+from palm.errors import HarnessError
+from palm.testing import Simulation, explore
 from tests.support.tools import require
 
 pytestmark = pytest.mark.filterwarnings("ignore::palm.testing.WeakTestWarning")
@@ -141,3 +142,16 @@ def test_a_crash_in_a_plain_test_leaves_the_connections_of_other_processes_alone
     assert web.post("/seats/1/ann").json() is True
     sim.crash("web[0]")
     assert web.post("/seats/1/bo").json() is False
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
+def test_a_test_without_the_database_is_told_to_start_it(driver):
+    module = pytest.importorskip(driver)
+
+    async def app(scope, receive, send):
+        if scope["type"] == "http":
+            await module.connect("postgresql://127.0.0.1:1/shop")
+
+    with pytest.raises(HarnessError, match=r"call `sim.postgres\(\)` in the test; the application needs no change"):
+        with Simulation() as sim:
+            sim.serve_web(app).client().get("/")

@@ -22,6 +22,10 @@ POSTGRES = (
     "a socket cannot be opened in the simulator, so this PostgreSQL server is unreachable: connect to the URL that "
     "`sim.postgres()` returns"
 )
+POSTGRES_IN_WEB_TEST = (
+    "a socket cannot be opened in the simulator, so this PostgreSQL server is unreachable: call `sim.postgres()` in "
+    "the test; the application needs no change"
+)
 EARLIER_POSTGRES = (
     "this PostgreSQL connection was opened outside the simulation, so it may lead to a real database: open the "
     "connection or its pool in the server's constructor or `on_start`"

@@ -8,10 +8,11 @@ from __future__ import annotations
 import linecache
 import sys
 from types import FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from palm.errors import HarnessError
+from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
@@ -38,6 +39,8 @@ def refusal(reason: str, world: object) -> HarnessError:
     """
     if refusals.is_scenario:
         reason = refusals.IN_SCENARIO.get(reason, reason)
+    elif reason == refusals.POSTGRES and reason not in refusals.lifted and _is_in_web_process():
+        reason = refusals.POSTGRES_IN_WEB_TEST
     if world is not None:
         _recorded.setdefault(world, {})[RefusedCall(_location(), reason)] = None
     return HarnessError(reason)
@@ -46,6 +49,11 @@ def refusal(reason: str, world: object) -> HarnessError:
 def refused_in(world: object) -> tuple[RefusedCall, ...]:
     """Return the distinct unsupported calls that were made in a simulation, in the order of their first occurrence."""
     return tuple(_recorded.get(world, ()))
+
+
+def _is_in_web_process() -> bool:
+    process: Any = getattr(current_environment(), "process", None)
+    return process is not None and process.state.is_web
 
 
 def _location() -> str:
