@@ -15,6 +15,7 @@ import os
 import re
 import shlex
 import sys
+import time
 from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from pathlib import Path
@@ -36,6 +37,9 @@ _HEAD_CHARS = 4096
 SHRINK_S = 60
 FOUND = "found"
 MAX_WARNINGS_SHOWN = 10
+
+LOADED_AT = time.time()
+"""When the tests began. A file that is older was not created by them, nor by a `conftest.py`."""
 
 OUTPUT_PATHS: set[str] = set()
 """The files of pytest's output and errors. Other processes may write to them, as with `pytest -n 2 >out.txt 2>&1`."""
@@ -109,6 +113,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
             examples.adjust_settings(item.obj)
             if blob := (item.config.getoption("--palm-replay") or "").partition("@")[2]:
                 examples.reproduce_example(item.obj, blob)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if "palm.testing.simulate" in sys.modules or any(map(_is_simulated, session.items)):
+        from palm.testing.explorer import pytest_web
+
+        if not session.config.pluginmanager.is_registered(pytest_web):
+            session.config.pluginmanager.register(pytest_web)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -20,9 +20,12 @@ MAX_READS_AT_ONE_TIME = 1_000_000
 
 
 class SimulatedTime:
-    """Implements `palm.sim.user_code.environment.Clock`. `now` returns simulated ns, and `run` takes seconds."""
+    """Implements `palm.sim.user_code.environment.ClockOfTest`. `now` returns simulated ns, and `run` takes seconds."""
 
-    def __init__(self, now: Callable[[], int], run: Callable[[float], object]) -> None:
+    def __init__(
+        self, now: Callable[[], int], run: Callable[[float], object], jump: Callable[[int], None] | None = None
+    ) -> None:
+        self.jump = jump
         self._now = now
         self._run = run
         self._last_ns = self._reads = 0

@@ -23,6 +23,11 @@ class Clock(Protocol):
         """Sleep for `duration` ns of simulated time."""
 
 
+class ClockOfTest(Clock, Protocol):
+    jump: Callable[[int], None] | None
+    """Advances the clock by some nanoseconds without running anything. None before the simulation exists."""
+
+
 class Environment(Clock, Protocol):
     """The simulated clocks, random numbers and threads that running user code sees."""
 
@@ -77,7 +82,7 @@ class _Thread(threading.local):
     """The simulated environment of the running user code, or None outside user code. `palm.sim.user_code.sandbox.enter`
     sets this attribute.
     """
-    test_clocks: tuple[Clock, ...] = ()
+    test_clocks: tuple[ClockOfTest, ...] = ()
     """The clocks of the simulations that this thread has open. The test's own code reads the last one."""
 
 

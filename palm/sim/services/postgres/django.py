@@ -1,4 +1,4 @@
-"""Points Django's default database at the simulation's PostgreSQL server."""
+"""Points Django's PostgreSQL databases at the simulation's PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -9,14 +9,19 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from palm.sim.services.postgres.addresses import destination_of
 from palm.sim.services.postgres.server import NAME, PostgresServer
 from palm.sim.services.service import LOOPBACK
+from palm.sim.user_code import web_test
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.patches import Patches
 
+_ADDRESS_OPTIONS = ("ssl", "service", "hostaddr", "dbname", "target_session_attrs")
+"""The prefixes of libpq's options that would lead to another server, or reject the simulation's."""
+
 
 def redirect_django(server: PostgresServer, patches: Patches) -> None:
-    """If Django's default database is PostgreSQL, replace it with the simulation's until `patches` are restored."""
+    """Replace Django's default PostgreSQL database, and in a web test all others, until `patches` are restored."""
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return
     connections = sys.modules["django.db"].connections
@@ -25,15 +30,10 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
         _bypass_blockers(wrapper, server, patches)
         if hasattr(wrapper, "pool"):  # since Django 5.1
             _separate_pools(wrapper, patches)
-    original = connections["default"]
-    if original.vendor == "postgresql":
-        settings = original.settings_dict
-        patches.undo += partial(connections.__setitem__, "default", original), partial(settings.update, dict(settings))
-        settings.update(NAME=NAME, USER=NAME, PASSWORD=server.password, HOST=LOOPBACK, PORT=server.port)
-        settings["OPTIONS"] = {
-            name: value for name, value in settings["OPTIONS"].items() if not name.startswith(("ssl", "service"))
-        }
-        del connections["default"]  # pytest-django may have a transaction open on it
+    # Other tests may use a real database through a second alias.
+    for alias in list(connections) if web_test.is_running() else ["default"]:
+        if _is_postgres(connections, alias):
+            _redirect_alias(connections, alias, server, patches)
 
     def close_connections() -> None:
         options = {"initialized_only": True} if sys.modules["django"].VERSION >= (4, 1) else {}
@@ -42,6 +42,26 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
                 connection.close()
 
     patches.undo.append(close_connections)
+
+
+def _is_postgres(connections: Any, alias: str) -> bool:
+    try:
+        return bool(connections[alias].vendor == "postgresql")
+    except (ImportError, sys.modules["django.core.exceptions"].ImproperlyConfigured):
+        if alias == "default":
+            raise
+        return False  # the tests need not have the driver of a database that they never use
+
+
+def _redirect_alias(connections: Any, alias: str, server: PostgresServer, patches: Patches) -> None:
+    original = connections[alias]
+    settings = original.settings_dict
+    patches.undo += partial(connections.__setitem__, alias, original), partial(settings.update, dict(settings))
+    settings.update(NAME=NAME, USER=NAME, PASSWORD=server.password, HOST=LOOPBACK, PORT=server.port)
+    settings["OPTIONS"] = {
+        name: value for name, value in settings["OPTIONS"].items() if not name.startswith(_ADDRESS_OPTIONS)
+    }
+    del connections[alias]  # pytest-django may have a transaction open on it
 
 
 def _bypass_blockers(wrapper: Any, server: PostgresServer, patches: Patches) -> None:
@@ -66,4 +86,6 @@ def _separate_pools(wrapper: Any, patches: Patches) -> None:
 
 
 def _uses(connection: Any, server: PostgresServer) -> bool:
-    return str(connection.settings_dict["PORT"]) == str(server.port)
+    settings = connection.settings_dict
+    destination = destination_of({"host": settings["HOST"], "port": settings["PORT"]})
+    return destination.address == f"localhost:{server.port}"

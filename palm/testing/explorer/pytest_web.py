@@ -1,0 +1,139 @@
+"""The pytest hooks for tests that call `serve_web`, whose fixtures need special treatment before that call.
+
+An explored `async` test runs on the simulator's event loop. A connection that an async fixture has opened on the loop
+of pytest-asyncio or anyio would be useless there, so a fixture that requests `sim` moves to the simulator's loop too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from contextlib import ExitStack, asynccontextmanager, suppress
+from contextvars import Context, copy_context
+from types import MethodType
+from typing import Any
+
+import pytest
+
+from palm.sim.user_code import web_test
+from palm.sim.user_code.patching.patches import patched
+from palm.testing.explorer.pytest_session import fixture_code, tear_down_fixtures
+from palm.testing.explorer.web_tests import calls_serve_web
+from palm.testing.simulate import Simulation
+
+_MOVED = pytest.StashKey[set[str]]()
+"""The names of a test's fixtures that run on the simulator's loop. The key is absent if none may."""
+_FAILED = pytest.StashKey["pytest.FixtureDef[Any]"]()
+"""The fixture whose set-up has failed on the simulator's loop."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    if not isinstance(item, pytest.Function) or not calls_serve_web([item.function, *fixture_code(item)]):
+        return (yield)
+    if getattr(item.obj, "is_explored", False):
+        item.stash[_MOVED] = set()
+    with web_test.running():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
+    """Leave a test's async fixtures on their plugin's loop if one needs it, as for `sim.run` or a subprocess.
+
+    `explore` discards the fixtures of this phase, so they can serve as a trial.
+    """
+    __tracebackhide__ = True
+    try:
+        return (yield)
+    except Exception as error:
+        if _FAILED not in item.stash or not isinstance(item, pytest.Function):
+            raise
+        del item.stash[_MOVED]
+        item.stash[_FAILED].finish(item._request)  # type: ignore[arg-type]  # it only needs the request's node
+        _discard_fixtures(item)
+        try:
+            item._request._fillfixtures()
+        except (Exception, pytest.fail.Exception):  # so the loop was not the cause
+            _discard_fixtures(item)
+            raise error from error.__cause__
+        return None
+
+
+def _discard_fixtures(item: pytest.Function) -> None:
+    for _ in item.fixturenames:  # each error ends one fixture; `sim` raises the simulator's refusals again
+        with suppress(Exception):
+            tear_down_fixtures(item)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # the other plugins must see a synchronous fixture
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Generator[None, object, object]:
+    __tracebackhide__ = True
+    stash, function = request._pyfuncitem.stash, fixturedef.func
+    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    if _MOVED not in stash or not is_async or fixturedef.scope != "function":
+        return (yield)
+    # A fixture that uses a moved one must stay on the same loop as that.
+    if stash[_MOVED].isdisjoint(fixturedef.argnames) and "sim" not in fixturedef.argnames:
+        return (yield)
+    if not isinstance(sim := request.getfixturevalue("sim"), Simulation):
+        return (yield)
+    stash[_MOVED].add(fixturedef.argname)
+    if isinstance(function, MethodType) and isinstance(request.instance, type(function.__self__)):
+        function = MethodType(function.__func__, request.instance)  # as pytest does, which has bound another instance
+
+    def fixture(**arguments: Any) -> Iterator[object]:
+        __tracebackhide__ = True
+        yield from _on_simulated_loop(sim, function, arguments)
+
+    with patched(fixturedef, "func", fixture):
+        try:
+            return (yield)
+        except Exception:
+            stash[_FAILED] = fixturedef
+            raise
+
+
+def _on_simulated_loop(sim: Simulation, function: Callable[..., Any], arguments: dict[str, Any]) -> Iterator[object]:
+    """Set up an async fixture, yield its value, and tear it down. One task does both, as task groups require."""
+    __tracebackhide__ = True
+    resume = asyncio.Event()
+
+    async def run(ready: asyncio.Future[tuple[object, Context, Context]]) -> None:
+        __tracebackhide__ = True
+        before = copy_context()
+        async with asynccontextmanager(_as_generator)(function, arguments) as value:
+            ready.set_result((value, before, copy_context()))
+            await resume.wait()
+
+    async def set_up() -> tuple[asyncio.Task[None], tuple[object, Context, Context]]:
+        __tracebackhide__ = True
+        ready = asyncio.get_running_loop().create_future()
+        task = asyncio.create_task(run(ready))
+        await asyncio.wait([ready, task], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        return task, ready.result()
+
+    async def tear_down() -> None:
+        __tracebackhide__ = True
+        resume.set()
+        await task
+
+    task, (value, before, after) = sim.complete(set_up())
+    with ExitStack() as stack:
+        for variable, content in after.items():  # the test sees those that the fixture has set, as with pytest-asyncio
+            if variable not in before or before[variable] is not content:
+                stack.callback(variable.reset, variable.set(content))
+        yield value
+        sim.complete(tear_down())
+
+
+async def _as_generator(function: Callable[..., Any], arguments: dict[str, Any]) -> AsyncGenerator[object]:
+    __tracebackhide__ = True
+    if inspect.isasyncgenfunction(function):
+        async with asynccontextmanager(function)(**arguments) as value:
+            yield value
+    else:
+        yield await function(**arguments)
