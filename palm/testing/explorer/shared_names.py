@@ -47,7 +47,10 @@ class SharedNames:
         self._tests = tests
         self._test_classes = test_classes
         self._serves_web = serves_web
-        self._applications = application_names(node for module in tests if serves_web for node in statements(module))
+        nodes = [node for module in tests if serves_web for node in statements(module)]
+        self._applications = application_names(
+            nodes, [getattr(sys.modules.get(name), "__dict__", {}) for name in tests]
+        )
         self._mentions: dict[str, dict[str, Mention]] = {}
         """The shared variables of each module that the search has reached, even if it is not loaded."""
         self._possible_owners: set[str] = set()

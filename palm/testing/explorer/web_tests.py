@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import dis
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -16,6 +16,7 @@ from typing import Any
 from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class
 
 _METHOD = "serve_web"
+_APPLICATION_PARAMETERS = ("app", "application", "asgi_app", "wsgi_app")
 
 
 def calls_serve_web(test_code: Iterable[object]) -> bool:
@@ -68,10 +69,11 @@ def _names_in(code: CodeType) -> tuple[set[str], set[str]]:
     return variables, names
 
 
-def application_names(statements: Iterable[ast.stmt]) -> set[str]:
+def application_names(statements: Iterable[ast.stmt], namespaces: Sequence[Mapping[str, object]]) -> set[str]:
     """Return the names of the applications that this code passes to `serve_web`, and of their fixtures and factories.
 
-    For `serve_web(app)` and a fixture `app` that returns `create_app(config)`, these are `app` and `create_app`.
+    For `serve_web(app)` and a fixture `app` that returns `create_app(config)`, these are `app` and `create_app`. The
+    same holds for `serve_web(Middleware(app))`, if one of the `namespaces` shows that `Middleware` wraps applications.
     """
     nodes = [node for statement in statements for node in ast.walk(statement)]
     sources: list[tuple[str, ast.expr | None]] = []
@@ -88,9 +90,29 @@ def application_names(statements: Iterable[ast.stmt]) -> set[str]:
                 sources += [(name, result.value) for result in results]
     found = [_METHOD]
     for wanted in found:
-        heads = {_head_of(expression) for name, expression in sources if name == wanted}
+        expressions = [expression for name, expression in sources if name == wanted]
+        heads = {_head_of(layer) for expression in expressions for layer in _layers_of(expression, namespaces)}
         found += sorted(heads.difference(found, [""]))
     return set(found[1:])
+
+
+def _layers_of(expression: ast.expr | None, namespaces: Sequence[Mapping[str, object]]) -> Iterator[ast.expr | None]:
+    """Yield an expression, and the applications that it wraps."""
+    yield expression
+    if isinstance(expression, ast.Call) and any(_is_wrapper(names.get(_head_of(expression))) for names in namespaces):
+        by_name = [keyword.value for keyword in expression.keywords if keyword.arg in _APPLICATION_PARAMETERS]
+        for inner in [*expression.args[:1], *by_name]:
+            yield from _layers_of(inner, namespaces)
+
+
+def _is_wrapper(value: Any) -> bool:
+    """Whether a class or function takes an application first. A factory's argument may be a shared fake."""
+    is_class = issubclass(type(value), type)
+    function = value.__init__ if is_class else value
+    if type(function) is not FunctionType:
+        return False
+    parameters = function.__code__.co_varnames[is_class : function.__code__.co_argcount]
+    return bool(parameters) and parameters[0] in _APPLICATION_PARAMETERS
 
 
 def _head_of(expression: ast.expr | None) -> str:

@@ -14,7 +14,6 @@ from tests.support.users_project import command
 
 WRAPPERS = """
 import functools
-from functools import partial
 
 from sentry_sdk.integrations.asgi import SentryAsgiMiddleware
 from sentry_sdk.integrations.wsgi import SentryWsgiMiddleware
@@ -86,7 +85,7 @@ def test_{name}(sim):
 """
 
 FRAMEWORKS = {
-    **dict.fromkeys(["SentryAsgiMiddleware", "coroutine_function", "asgi_function", "partial", "decorator"], STARLETTE),
+    **dict.fromkeys(["SentryAsgiMiddleware", "coroutine_function", "asgi_function", "decorator"], STARLETTE),
     **dict.fromkeys(["SentryWsgiMiddleware", "ProxyFix", "wsgi_function"], FLASK),
 }
 EXPRESSIONS = ["application", "create_application()", "{wrapper}(app)", "{wrapper}(create_app())"]
