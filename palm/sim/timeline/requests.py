@@ -65,7 +65,8 @@ class RequestTrace:
 
     def _returned(self, summary: str) -> str:
         self._timeline.end(self.execution, "returned", summary)
-        return f"responds {summary}"
+        is_reported = any(step.kind == RETURN for step in self.execution.steps)  # by a realistic connection
+        return "finishes" if is_reported else f"responds {summary}"
 
     def _raised(self, error: BaseException) -> str:
         text = record_error(self.execution, error)

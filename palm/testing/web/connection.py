@@ -134,7 +134,11 @@ class Connection:
     @property
     def summary(self) -> str:
         """The status and the start of the body, for the timeline."""
-        return f"{self.status} {preview(self._start_of_body)}".rstrip()
+        return self._summary_with(b"")
+
+    def _summary_with(self, data: bytes) -> str:
+        body = (self._start_of_body + data[: MAX_SHOWN_BYTES + 1])[: MAX_SHOWN_BYTES + 1]
+        return f"{self.status} {preview(body)}".rstrip()
 
     def start(self) -> None:
         """Do nothing, because the headers are sent with the first chunk."""

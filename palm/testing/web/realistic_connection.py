@@ -15,7 +15,8 @@ import h11
 from palm.sim.host import Host
 from palm.sim.network import Network
 from palm.sim.services.applications import Headers
-from palm.sim.timeline.model import Timeline
+from palm.sim.timeline.functions import report_blocking
+from palm.sim.timeline.model import RETURN, Timeline
 from palm.testing.web.connection import Connection, Exchange
 
 __tracebackhide__ = True  # for pytest, which then shows the application's line that sent the response
@@ -64,9 +65,10 @@ class RealisticConnection(Connection):
             raise self._invalid(f"the body is longer than its Content-Length of {self._declared_bytes}")
         if data and self._has_body and self.has_responded:
             raise self._invalid("the application sent more data after the end of its response")
-        super().write(data)
-        if self._sent_bytes == self._declared_bytes:
-            self.end_body()
+        if self._sent_bytes == self._declared_bytes and not self.has_responded:
+            self._complete(data if self._has_body else b"")
+        else:
+            super().write(data)
 
     def end_body(self) -> None:
         if not self.is_started:
@@ -76,14 +78,20 @@ class RealisticConnection(Connection):
                 f"the body has {self._sent_bytes} bytes, but its Content-Length is {self._declared_bytes}"
             )
         if not self.has_responded:
-            super().end_body()
-            self._to_client.send(self._on_complete)
+            self._complete(b"")
 
     def end(self, error: BaseException | None) -> None:
         # A server can still replace a response with its own 500 if it has not tried to send the headers.
         if not self.has_responded and (self.is_started or self._is_invalid):
             self._to_client.send(self._on_cut_off)
         super().end(error)
+
+    def _complete(self, last_chunk: bytes) -> None:
+        # A kill at this step leaves the work done and the client without an answer, which tests a retry.
+        report_blocking(RETURN, f"responds {self._summary_with(last_chunk)}")
+        super().write(last_chunk)
+        super().end_body()
+        self._to_client.send(self._on_complete)
 
     def _check_head(self) -> None:
         try:

@@ -242,6 +242,21 @@ def test_a_commit_after_the_response_is_found(other_requests):
     explore(faults=["delay", "kill"], budget_s=0.3)(test)(scope="function")
 
 
+def test_a_kill_can_still_lose_the_response_to_finished_work(app_with):
+    outcomes = set()
+
+    @with_each("kill")
+    def test(sim):
+        with contextlib.suppress(httpx.ReadError):
+            sim.serve_web(app_with(list), realistic=True).client().post("/orders")
+            outcomes.add("answered")
+            return
+        outcomes.add(sim.timeline.executions[0].steps[-1].description.partition(" ")[0])
+
+    test()
+    assert outcomes == {"starts", "responds", "answered"}
+
+
 def store_order(sim):
     return lambda: (sim.folder / "order").write_text("rope")
 
@@ -303,7 +318,7 @@ def test_a_stale_cache_is_found_whatever_else_the_test_requests(instances, befor
             client.put(path, content="2")
         assert client.get("/price").text == "2"
 
-    assert "responds 200 1\n\nreplay" in report_of(test)
+    assert "responds 200 1" in report_of(test).rpartition("PUT /price")[2]
 
 
 def change_price(sim, **options):
