@@ -10,7 +10,7 @@ import pyarrow
 
 import palm
 from bench.bucket_workloads import WORKLOADS, thumbnail_of, with_total
-from bench.durable import journal_folder
+from bench.processes import journal_folder
 
 CHUNK_ROWS = 50_000
 

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from asyncio import gather, run
 from itertools import repeat
-from os import urandom
-from time import monotonic, perf_counter, perf_counter_ns, process_time, sleep
+from time import monotonic, perf_counter, perf_counter_ns, sleep
 from typing import Iterator
 
-from bench.timing import timed_calls
-from palm import AsyncClient, Client
+from palm import Client
 from palm.core.client.window import WINDOW
 
 START_S = 30.0
@@ -59,29 +56,6 @@ def timed(
     return rate, sorted(times)[-(-99 * len(times) // 100) - 1] / 1e6
 
 
-def echo(etcd: str, calls: int, payload_bytes: int, warm_up: int, route: str = "echo.echo") -> list[int]:
-    """Return the round-trip times (ns) of sequential calls."""
-    payload = b"x" * payload_bytes
-    with Client(etcd) as client:
-        return timed_calls(lambda: client.call(route, payload), calls, warm_up)
-
-
-def echo_traced(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
-    """Like `echo`, for a real function, with headers and a new trace id in each call."""
-    payload, headers = b"x" * payload_bytes, {"tenant": "acme", "user": "1234"}
-    traces = iter([urandom(16) for _ in range(warm_up + calls)])
-    with Client(etcd) as client:
-        return timed_calls(
-            lambda: client.call("echo.echo", payload, trace=next(traces), headers=headers), calls, warm_up
-        )
-
-
-def times_in(etcd: str, route: str, **request: int) -> list[int]:
-    """Return the times (ns) that a function of `bench.servers:Bench` has measured."""
-    with Client(etcd, timeout=600) as client:
-        return client.call(route, request, returns=list[int])
-
-
 def instances(etcd: str, server: str, count: int) -> dict[str, str]:
     """Wait until a server has `count` instances and, if it is parallel, a leader. Returns their roles by pid."""
     end = monotonic() + START_S
@@ -99,21 +73,6 @@ def _exhaust(client: Client, route: list[str], payload: bytes, messages: int) ->
     for _ in client.map(repeat(payload, messages), route):
         taken += 1
     assert taken == messages, f"got {taken} results for {messages} messages"
-
-
-def calls_at_once(etcd: str, calls: int) -> float:
-    """Start all calls at once on an `AsyncClient`, and return the calls per second of CPU time."""
-
-    async def main() -> float:
-        async with AsyncClient(etcd, timeout=600) as client:
-            await client.call("echo.echo", b"")
-            begin = process_time()
-            answers = await gather(*(client.call("echo.echo", b"%d" % number) for number in range(calls)))
-            took_s = process_time() - begin
-            assert answers == [b"%d" % number for number in range(calls)], "an answer went to another caller"
-            return calls / took_s
-
-    return run(main())
 
 
 def _window(size: int) -> int:

@@ -18,9 +18,8 @@ from functools import partial
 from pathlib import Path
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, by_system
-from bench.processes import Fleet, ask, cpu_s
+from bench.processes import Fleet, ask, cpu_s, journal_folder
 
 
 @dataclass

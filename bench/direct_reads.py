@@ -20,11 +20,10 @@ from moto.moto_server.werkzeug_app import create_backend_app
 from werkzeug.serving import make_server
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure
 from bench.file_jobs import SMOKE_ROWS, bounded
 from bench.folder_jobs import Workers, clear
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 
 BUCKET = "shop"
 

@@ -15,10 +15,9 @@ from urllib.parse import urlsplit
 from uuid import uuid4
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, by_system, is_installed
 from bench.postgres_tasks import execute, start_postgres
-from bench.processes import Fleet, first_line
+from bench.processes import Fleet, first_line, journal_folder
 
 ROUND_TRIPS_MS = 2, 20
 WARM_UP_S = 0.5

@@ -10,12 +10,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from bench.durable import journal_folder
 from bench.everyday_workloads import WORKLOADS
 from bench.figures import Figure, among, by_system, is_installed
 from bench.file_jobs import SMOKE_ROWS
 from bench.folder_jobs import Workers, clear
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 
 SHARES_OF_SPARK = {"generator": 1.5, "record": 1.5, "rpc": 1.2, "model": 2, "dicts": 0.7, "frames": 1}
 """The targets, in the order of the jobs. The README's job is not the first, because the JVM takes long to warm up."""

@@ -15,10 +15,9 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from bench.durable import journal_folder
 from bench.figures import Figure, among, is_installed
 from bench.file_data import Orders
-from bench.processes import REPOSITORY, Fleet, ask, cpu_s, peak_rss_kib, python_path
+from bench.processes import REPOSITORY, Fleet, ask, cpu_s, journal_folder, peak_rss_kib, python_path
 from bench.release import released_tree
 from bench.table import RELEASE
 

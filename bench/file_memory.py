@@ -12,9 +12,8 @@ from pathlib import Path
 
 import palm
 from bench.csv_job import Order
-from bench.durable import journal_folder
 from bench.figures import Figure
-from bench.processes import Fleet, ask, peak_rss_kib
+from bench.processes import Fleet, ask, journal_folder, peak_rss_kib
 
 FILES = 3
 JOBS = {

@@ -16,10 +16,9 @@ import duckdb
 import fsspec
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, by_system
 from bench.folder_jobs import Workers
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 
 KNOWN_FILES = 20_000
 

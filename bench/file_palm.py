@@ -10,9 +10,8 @@ from typing import Any
 
 import palm
 from bench import orders
-from bench.durable import journal_folder
 from bench.orders import Invoice, Order
-from bench.processes import peak_rss_kib
+from bench.processes import journal_folder, peak_rss_kib
 
 SLEEP_S = 0.005
 

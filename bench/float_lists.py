@@ -13,10 +13,9 @@ from random import Random
 import duckdb
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, by_system
 from bench.folder_jobs import Workers, clear
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 from bench.table_functions import DIMENSIONS
 
 ROWS = 10_000

@@ -8,8 +8,7 @@ from time import perf_counter, process_time
 from typing import Any
 
 import palm
-from bench.durable import journal_folder
-from bench.processes import peak_rss_kib
+from bench.processes import journal_folder, peak_rss_kib
 
 
 def jobs(etcd: str, function: str, source: dict[str, Any], sink: dict[str, Any], direct: bool) -> Iterator[Any]:

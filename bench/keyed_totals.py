@@ -18,9 +18,8 @@ from typing import Any
 from msgspec import json
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, by_system, is_installed
-from bench.processes import Fleet, ask, peak_rss_kib
+from bench.processes import Fleet, ask, journal_folder, peak_rss_kib
 
 USERS = 10_000
 BYTEWAX_BATCH = 10_000

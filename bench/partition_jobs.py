@@ -11,10 +11,9 @@ from pathlib import Path
 
 import duckdb
 
-from bench.durable import journal_folder
 from bench.file_data import Orders
 from bench.folder_jobs import Measured, Workers, clear
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 
 PARTITIONS = 100
 

@@ -21,9 +21,8 @@ from typing import Any
 import psycopg
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, is_installed
-from bench.processes import ROUND_S, Fleet, ask, free_port
+from bench.processes import ROUND_S, Fleet, ask, free_port, journal_folder
 
 CONCURRENCY = 200
 POLL_S = 0.02

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from threading import Timer
 from types import TracebackType
 from typing import Any, Callable, Self
@@ -78,11 +79,6 @@ class Fleet:
         """Start a server with `palm run`, without waiting. Clients wait for it to register."""
         return self.start("-m", "palm", "run", target, "--name", name, "--etcd", etcd, *options)
 
-    def gateway(self, etcd: str) -> str:
-        """Start `palm gateway`, and return its URL once it is ready."""
-        process = self.start("-m", "palm", "gateway", "--port", "0", "--etcd", etcd)
-        return next(word for word in first_line(process).split() if word.startswith("http"))
-
     def child(self, target: str, **arguments: Any) -> subprocess.Popen[str]:
         """Start `module:function` in a child process."""
         return self.start("-m", "bench.child", target, json.dumps(arguments))
@@ -141,6 +137,11 @@ def free_port() -> int:
 
 
 _held: list[object] = []
+
+
+def journal_folder() -> TemporaryDirectory[str]:
+    """Return a folder on a disk. The default temporary folder may be in memory, where a sync costs nothing."""
+    return TemporaryDirectory(prefix="palm-bench-", dir="/var/tmp")
 
 
 def cpu_s(pids: list[int]) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 from itertools import repeat
-from time import perf_counter, perf_counter_ns
+from time import perf_counter
 from typing import Any
 
 import zmq
@@ -116,24 +116,6 @@ def chain(first: str, last: str, messages: int, payload_bytes: int, window: int,
     push.connect(first)
     pull.connect(last)
     return _pumped(push, pull, messages, payload_bytes, window, warm_up, True)
-
-
-def echo(address: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
-    """Return the round-trip times (ns) of sequential messages."""
-    context = zmq.Context()
-    dealer = _socket(context, zmq.DEALER)
-    dealer.connect(address)
-    payload = b"x" * payload_bytes
-    send, recv, poll, now = dealer.send, dealer.recv, _poller(dealer), zmq.NOBLOCK
-    times = []
-    for _ in range(warm_up + calls):
-        begin = perf_counter_ns()
-        send(payload, now)
-        poll()
-        recv(now)
-        times.append(perf_counter_ns() - begin)
-    dealer.close()
-    return times[warm_up:]
 
 
 def _pumped(

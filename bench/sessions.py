@@ -16,10 +16,9 @@ from typing import Any
 from msgspec import json
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, among, by_system, is_installed
 from bench.keyed_totals import BYTEWAX_BATCH, Event
-from bench.processes import Fleet, ask
+from bench.processes import Fleet, ask, journal_folder
 
 USERS, CLICKS_PER_VISIT, ACTIVE_USERS = 10_000, 5, 500
 GAP_S, LATE_S, CLICKS_PER_S = 30, 2, 100

@@ -132,8 +132,6 @@ ROWS = {
     "serving_minilm": Row("serving_minilm", "MiniLM, 64 connections"),
     "serving_minilm_latency": Row("serving_minilm", "Its median latency, one connection"),
     "large": Row("large", "1 MiB payloads", "raw pyzmq"),
-    "call": Row("call", "One call at a time", "raw pyzmq"),
-    "call_threads": Row("call_threads", "Calls from four threads"),
     "unary_plain": Row("unary", "One call at a time to a `def` function"),
     "unary_threaded": Row("unary", "The same with `concurrency=16`"),
     "unary_async": Row("unary", "The same with `async def`, from `AsyncClient`"),

@@ -8,11 +8,10 @@ from pathlib import Path
 import pandas
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, by_system, without_target
 from bench.file_jobs import SMOKE_ROWS
 from bench.folder_jobs import Workers, clear
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 from bench.table_data import Parcels
 
 ROWS = 1_000_000

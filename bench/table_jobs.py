@@ -11,11 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench import table_functions
-from bench.durable import journal_folder
 from bench.figures import Figure, among, is_installed, without_target
 from bench.file_jobs import SMOKE_ROWS
 from bench.folder_jobs import Measured, Workers, clear
-from bench.processes import Fleet
+from bench.processes import Fleet, journal_folder
 from bench.table_data import ROWS, Parcels
 
 POOL = "tuned pool"

@@ -21,10 +21,9 @@ import psutil
 import psycopg
 
 import palm
-from bench.durable import journal_folder
 from bench.figures import Figure, without_target
 from bench.postgres_tasks import execute, start_postgres
-from bench.processes import ROUND_S, Fleet, first_line
+from bench.processes import ROUND_S, Fleet, first_line, journal_folder
 from bench.release import ECHO_SERVER
 from bench.servers import Bench
 from palm.journal.sqlite import SqliteConnection

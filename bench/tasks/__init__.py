@@ -1,1 +1,0 @@
-"""Background tasks on PALM and on Celery with Redis, each with one producer and one worker process."""
