@@ -10,65 +10,33 @@ from collections.abc import Iterable
 from importlib import import_module
 from time import monotonic
 
-from bench import table
-from bench.figures import Figure
+from bench.harness import table
+from bench.harness.figures import Figure
 
-NAMES = (
-    "shapes",
-    "other_shapes",
-    "word_count",
-    "word_count_keys",
-    "keyed_totals",
-    "keyed_million",
-    "sessions",
-    "everyday",
-    "csv_job",
-    "file_memory",
-    "file_convert",
-    "file_totals",
-    "direct_one_file",
-    "direct_keys",
-    "direct_scale",
-    "direct_slow",
-    "direct_reads",
-    "file_night",
-    "file_partitions",
-    "partition_memory",
-    "bucket_jobs",
-    "bucket_tables",
-    "bucket_memory",
-    "distant_tasks",
-    "table_wide",
-    "table_vectors",
-    "table_ordinary",
-    "table_memory",
-    "table_frames",
-    "float_lists",
-    "shared_server",
-    "scale_out",
-    "overload",
-    "sick_worker",
-    "affinity",
-    "many_clients",
-    "queued_calls",
-    "worker_costs",
-    "large_cluster",
-    "unary",
-    "small_results",
-    "large_results",
-    "live_costs",
-    "stream",
-    "chain",
-    "butterfly",
-    "neighbours",
-    "large",
-    "postgres_tasks",
-    "serving",
-    "serving_minilm",
-    "sim_rate",
-    "predict",
-)
-"""The benchmarks. Each is a module whose function `measure` returns a `Figure` or yields several."""
+SUBJECTS = {
+    "messages": ("stream", "chain", "large", "butterfly", "unary", "shapes", "other_shapes", "neighbours"),
+    "streamed_results": ("small_results", "large_results", "live_costs"),
+    "map_reduce": ("word_count", "word_count_keys"),
+    "keyed_streams": ("keyed_totals", "keyed_million", "sessions"),
+    "files": (
+        *("everyday", "csv_job", "file_memory", "file_convert", "file_totals"),
+        *("direct_one_file", "direct_keys", "direct_scale", "direct_slow", "file_night"),
+        *("file_partitions", "partition_memory", "float_lists"),
+    ),
+    "tables": ("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames"),
+    "buckets": ("direct_reads", "bucket_jobs", "bucket_tables", "bucket_memory"),
+    "tasks": ("distant_tasks", "postgres_tasks"),
+    "models": ("serving", "serving_minilm"),
+    "scheduling": (
+        *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
+        *("many_clients", "queued_calls"),
+    ),
+    "capacity": ("worker_costs", "large_cluster", "sim_rate", "predict"),
+}
+"""The benchmarks of each package. Each is a module whose function `measure` returns a `Figure` or yields several."""
+
+MODULES = {name: f"bench.{subject}.{name}" for subject, names in SUBJECTS.items() for name in names}
+NAMES = tuple(MODULES)
 
 ROUNDS = 5
 SLOW = (
@@ -122,7 +90,7 @@ def main() -> int:
 
 
 def _figures_of(name: str, smoke: bool, rounds: int) -> Iterable[Figure]:
-    measured: Figure | Iterable[Figure] = import_module(f"bench.{name}").measure(smoke=smoke, rounds=rounds)
+    measured: Figure | Iterable[Figure] = import_module(MODULES[name]).measure(smoke=smoke, rounds=rounds)
     return [measured] if isinstance(measured, Figure) else measured
 
 

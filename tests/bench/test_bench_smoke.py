@@ -10,15 +10,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench import table
 from bench.__main__ import NAMES, main
+from bench.harness import table
 from tests.support import forked
 from tests.support.tools import MACHINE_PATH
 
 
 def test_quick_benchmark_gives_the_figures_of_its_rows(monkeypatch, capsys) -> None:
     """Its processes are forked, because new interpreters would take most of the time."""
-    monkeypatch.setattr("bench.processes.subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked.Popen}))
+    monkeypatch.setattr(
+        "bench.harness.processes.subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked.Popen})
+    )
     monkeypatch.setattr(sys, "argv", ["bench", "large", "--smoke", "--json"])
     assert main() == 0
     assert_has_its_figures("large", capsys.readouterr().out)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zmq
 
-from bench.processes import Fleet, answer_of, free_port
+from bench.harness.processes import Fleet, answer_of, free_port
 
 
 def test_farm_measures_only_once_every_worker_can_receive() -> None:
@@ -18,7 +18,7 @@ def test_farm_measures_only_once_every_worker_can_receive() -> None:
         context.socket(zmq.PULL) as late,
     ):
         farm = fleet.child(
-            "bench.raw:farm", tasks=tasks, results=results, workers=2, messages=10, payload_bytes=1, window=10
+            "bench.messages.raw:farm", tasks=tasks, results=results, workers=2, messages=10, payload_bytes=1, window=10
         )
         push.set(zmq.LINGER, 0)
         push.connect(results)

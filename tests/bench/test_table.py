@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 import palm
-from bench import table
-from bench.figures import among, compared
+from bench.harness import table
+from bench.harness.figures import among, compared
 
 
 @pytest.fixture

@@ -1,0 +1,1 @@
+"""Benchmarks for capacity planning: the costs of a worker, and the simulator's speed and predictions."""

@@ -1,0 +1,1 @@
+"""Benchmarks of named jobs on local files, ordinary and direct, beside Spark."""

@@ -1,0 +1,12 @@
+"""Two million CSV rows through a function into a Parquet folder, as `file_jobs` describes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from bench.files.file_jobs import compare
+from bench.harness.figures import Figure
+
+
+def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
+    return compare("convert", smoke=smoke, rounds=rounds)

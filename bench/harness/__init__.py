@@ -1,0 +1,1 @@
+"""The machinery that all benchmarks share: processes, rounds, figures and the manual's tables."""

@@ -1,0 +1,300 @@
+"""Keeps the recorded figures in `bench/results.json`, and writes them to docs/performance.md and the README.
+
+`python -m bench.harness.table` writes the tables again without measuring anything.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any, NamedTuple, Sequence
+
+import palm
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS, PAGE, README = "bench/results.json", "docs/performance.md", "README.md"
+TABLE = re.compile(r"(?P<begin><!-- figures: (?P<benchmarks>[\w ]+) -->\n).*?(?=<!-- end of figures -->)", re.DOTALL)
+"""Matches a table in a page. Its opening comment lists the benchmarks to show, or is `headlines`."""
+RELEASE = "previous release"
+"""The name of the previous release among a figure's systems. The tables leave it out."""
+
+Results = dict[str, dict[str, Any]]
+"""The JSON form of each figure, by its name."""
+
+
+class Row(NamedTuple):
+    benchmark: str
+    workload: str
+    baseline: str = ""
+    """The name under which to show the baseline. The previous release has none, because it is not shown."""
+
+
+ROWS = {
+    "stream": Row("stream", "100-byte messages through one server", "raw pyzmq"),
+    "chain": Row("chain", "The same through three servers", "raw pyzmq"),
+    "plain": Row("shapes", "Small JSON messages as bytes"),
+    "typed": Row("shapes", "Messages with `dict` hints"),
+    "dataclass": Row("shapes", "Messages with dataclass hints"),
+    "pydantic": Row("shapes", "Messages with pydantic hints"),
+    "async": Row("shapes", "`async def`"),
+    "generator": Row("shapes", "Generator to the client"),
+    "generator-plain": Row("shapes", "Generator to a server"),
+    "generator-butterfly": Row("shapes", "Generator to a parallel server"),
+    "generator-reduce": Row("shapes", "Generator to a reduction"),
+    "reduce": Row("shapes", "Reduction"),
+    "scatter": Row("shapes", "Scatter and gather"),
+    "branches-zip": Row("shapes", "Two branches and a zip"),
+    "word_count": Row("word_count", "Word count of the standard library"),
+    "word_count_copies": Row("word_count", "Word count of 20 copies of it"),
+    "word_count_keys": Row("word_count_keys", "Ten million words, a million of them distinct"),
+    "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
+    "keyed_million": Row("keyed_million", "The same with a million keys"),
+    "sessions": Row("sessions", "Sessions of clicks, file to file"),
+    "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
+    "everyday_rpc": Row("everyday", "`@palm.rpc` with dates, decimals and empty cells, CSV to Parquet"),
+    "everyday_ordinary": Row("everyday", "The same without `direct`"),
+    "everyday_record": Row("everyday", "The same rows as a dataclass"),
+    "everyday_model": Row("everyday", "Pydantic models with a validator, Parquet to Parquet"),
+    "everyday_generator": Row("everyday", "A generator of up to three dataclasses, CSV to Parquet"),
+    "everyday_dicts": Row("everyday", "Nested dicts, JSON Lines to JSON Lines"),
+    "everyday_frames": Row("everyday", "pandas on five million rows, Parquet to Parquet"),
+    "file_convert": Row("file_convert", "Two million CSV rows to Parquet"),
+    "file_convert_direct": Row("file_convert", "The same with `direct=True`"),
+    "file_convert_ceiling": Row("file_convert", "Ceiling of the direct job (estimate)"),
+    "file_convert_journal": Row("file_convert", "Journal of the direct job"),
+    "file_totals": Row("file_totals", "Totals of those rows for 10,000 keys"),
+    "file_totals_direct": Row("file_totals", "The same with `direct=True`"),
+    "file_totals_ceiling": Row("file_totals", "Ceiling of the direct job (estimate)"),
+    "file_totals_journal": Row("file_totals", "Journal of the direct job"),
+    "direct_one_file_convert": Row("direct_one_file", "Direct job to Parquet from one large file"),
+    "direct_one_file_totals": Row("direct_one_file", "Direct totals from one large file"),
+    "direct_keys": Row("direct_keys", "Ceiling of direct totals for a million keys"),
+    "direct_scale_convert": Row("direct_scale", "Direct job to Parquet with ten times the rows"),
+    "direct_scale_convert_memory": Row("direct_scale", "Peak memory of that job"),
+    "direct_scale_totals": Row("direct_scale", "Direct totals with ten times the rows"),
+    "direct_scale_totals_memory": Row("direct_scale", "Peak memory of that job"),
+    "direct_slow": Row("direct_slow", "Direct job with a 5 ms function on eight workers"),
+    "direct_reads_parquet": Row("direct_reads", "Downloads from S3 for one large Parquet file"),
+    "direct_reads_jsonl": Row("direct_reads", "The same for JSON Lines"),
+    "direct_reads_csv": Row("direct_reads", "The same for CSV"),
+    "direct_reads_csv_ambiguous": Row("direct_reads", "The same for CSV with an ambiguous number"),
+    "direct_reads_small_files": Row("direct_reads", "The same for 200 small files"),
+    "file_night": Row("file_night", "One new file among 20,000 known ones"),
+    "file_night_direct": Row("file_night", "The same with `direct=True`"),
+    "file_partitions": Row("file_partitions", "Two million CSV rows to 100 partitions, direct"),
+    "file_partitions_files": Row("file_partitions", "Its output"),
+    "partition_memory_rows": Row("partition_memory", "A partitioned job with ten times the rows"),
+    "partition_memory_partitions": Row("partition_memory", "The same with ten times the partitions"),
+    "table_wide": Row("table_wide", "A column added to three million wide rows, direct"),
+    "table_wide_ceiling": Row("table_wide", "Ceiling of that job (estimate)"),
+    "table_wide_default": Row("table_wide", "That job with the default chunk"),
+    "table_vectors": Row("table_vectors", "Random vectors for 200,000 texts, direct"),
+    "table_vectors_ceiling": Row("table_vectors", "Ceiling of that job (estimate)"),
+    "table_ordinary_wide": Row("table_ordinary", "The wide rows without `direct`"),
+    "table_ordinary_vectors": Row("table_ordinary", "The vectors without `direct`"),
+    "table_memory_wide": Row("table_memory", "Ten times the wide rows, direct"),
+    "table_memory_vectors": Row("table_memory", "Ten times the vectors, direct"),
+    "table_frames": Row("table_frames", "CPU time of a pandas function on a million wide rows, direct"),
+    "table_frames_large": Row("table_frames", "The same with `chunk=50_000`"),
+    "float_lists": Row("float_lists", "Rows with a list of 384 floats to Parquet"),
+    "float_lists_direct": Row("float_lists", "The same with `direct=True`"),
+    "bucket_small_direct": Row("bucket_jobs", "250 small JSON Lines files in a bucket to Parquet, direct"),
+    "bucket_small_ordinary": Row("bucket_jobs", "The same without `direct`"),
+    "bucket_hive_direct": Row("bucket_jobs", "182 folders with a small Parquet file each, direct"),
+    "bucket_hive_ordinary": Row("bucket_jobs", "The same without `direct`"),
+    "bucket_night_direct": Row("bucket_jobs", "One new file among 3,000 in 100 folders, direct"),
+    "bucket_night_ordinary": Row("bucket_jobs", "The same without `direct`"),
+    "bucket_whole_direct": Row("bucket_jobs", "100 files of 150 kB, with an output file for each, direct"),
+    "bucket_whole_ordinary": Row("bucket_jobs", "The same without `direct`"),
+    "bucket_totals_direct": Row("bucket_jobs", "Totals of 40 JSON Lines files, direct"),
+    "bucket_totals_ordinary": Row("bucket_jobs", "The same without `direct`"),
+    "bucket_jobs_downloads": Row("bucket_jobs", "The highest downloads of these jobs"),
+    "bucket_large_direct": Row("bucket_tables", "A million rows of 22 columns in a bucket, direct"),
+    "bucket_large_ordinary": Row("bucket_tables", "The same without `direct`"),
+    "bucket_partitions_direct": Row("bucket_tables", "100,000 rows to 100 partitions, direct"),
+    "bucket_partitions_ordinary": Row("bucket_tables", "The same without `direct`"),
+    "bucket_replace_direct": Row("bucket_tables", "Replacing those partitions, direct"),
+    "bucket_replace_ordinary": Row("bucket_tables", "The same without `direct`"),
+    "bucket_tables_downloads": Row("bucket_tables", "The highest downloads of these jobs"),
+    "bucket_memory_direct": Row("bucket_memory", "Ten times the files of 150 kB, direct"),
+    "bucket_memory_ordinary": Row("bucket_memory", "The same without `direct`"),
+    "postgres_enqueue": Row("postgres_tasks", "Single enqueues"),
+    "postgres_backlog": Row("postgres_tasks", "A backlog of 10,000 tasks"),
+    "distant_one_slot_2ms": Row("distant_tasks", "Tasks of 100 ms in one slot, database 2 ms away"),
+    "distant_eight_slots_2ms": Row("distant_tasks", "Tasks of 10 ms in eight slots, database 2 ms away"),
+    "distant_functions_2ms": Row("distant_tasks", "Tasks of 100 ms for 20 functions, database 2 ms away"),
+    "distant_one_slot_20ms": Row("distant_tasks", "Tasks of 100 ms in one slot, database 20 ms away"),
+    "distant_eight_slots_20ms": Row("distant_tasks", "Tasks of 10 ms in eight slots, database 20 ms away"),
+    "distant_functions_20ms": Row("distant_tasks", "Tasks of 100 ms for 20 functions, database 20 ms away"),
+    "serving": Row("serving", "A sleeping model, 64 connections"),
+    "serving_latency": Row("serving", "Its median latency, one connection"),
+    "serving_minilm": Row("serving_minilm", "MiniLM, 64 connections"),
+    "serving_minilm_latency": Row("serving_minilm", "Its median latency, one connection"),
+    "large": Row("large", "1 MiB payloads", "raw pyzmq"),
+    "unary_plain": Row("unary", "One call at a time to a `def` function"),
+    "unary_threaded": Row("unary", "The same with `concurrency=16`"),
+    "unary_async": Row("unary", "The same with `async def`, from `AsyncClient`"),
+    "unary_threaded_callers": Row("unary", "16 threads that call with `concurrency=16`"),
+    "unary_async_callers": Row("unary", "16 tasks that call `async def`"),
+    "preview_age": Row("small_results", "Age of results that come every 10 ms"),
+    "live_age": Row("small_results", "The same, live"),
+    "preview_rate": Row("small_results", "Streams of 1,000 small results"),
+    "live_rate": Row("small_results", "The same, live"),
+    "live_64k": Row("large_results", "Live results of 64 KiB"),
+    "live_1m": Row("large_results", "Live results of 1 MiB"),
+    "live_64k_20ms": Row("large_results", "64 KiB, 20 ms away"),
+    "live_1m_20ms": Row("large_results", "1 MiB, 20 ms away"),
+    "live_memory": Row("live_costs", "Ten times the length"),
+    "live_idle": Row("live_costs", "1,000 idle streams"),
+    "affinity": Row("affinity", "60 keys on three instances"),
+    "affinity_misses": Row("affinity", "The same with a cache of 25 keys in each", "without affinity"),
+    "affinity_slow_misses": Row("affinity", "The same with misses of 0.5 s and `cold_start`", "without affinity"),
+    "affinity_hot_key": Row("affinity", "One hot key", "without affinity"),
+    "affinity_latency": Row("affinity", "One call at a time with a key, on three instances", "without affinity"),
+    "shared_server": Row("shared_server", "A 20 ms call beside another client's batch"),
+    "scale_out": Row("scale_out", "Three workers join a running batch"),
+    "overload": Row("overload", "100 calls/s to a worker that can answer 50"),
+    "sick_worker": Row("sick_worker", "One broken worker of three, with two retries"),
+    "many_clients_p50": Row("many_clients", "Median latency of a 0.2 s function at 70% load"),
+    "many_clients_p99": Row("many_clients", "The p99 latency of the same calls"),
+    "queued_calls_p99": Row("queued_calls", "The p99 latency with 12 real clients and 12 workers"),
+}
+
+HEADLINES = {
+    "unary_plain": "One call at a time",
+    "unary_async": "The same with `async def`",
+    "live_rate": "A stream of small results, `live=True`",
+    "live_1m": "The same with results of 1 MiB",
+    "serving": "A batched model that sleeps, over HTTP",
+    "word_count_copies": "Word count of 20 copies of Python's library",
+    "everyday_ordinary": "A million CSV rows to Parquet",
+    "everyday_rpc": "The same with `direct=True`",
+    "table_wide": "A column added to three million rows, direct, `chunk=50_000`",
+    "bucket_small_direct": "250 small files in a bucket 30 ms away, direct, `chunk=50_000`",
+    "distant_eight_slots_20ms": "Tasks of 10 ms, `concurrency=8`, database 20 ms away",
+}
+"""The README's figures, with descriptions that need no neighbouring row."""
+
+PEER_NAMES = {"tuned pool": "pyarrow in a process pool", "32 threads": "pyarrow in 32 threads"}
+"""The README's names for the peers that only docs/performance.md explains."""
+
+BENCHMARKS = tuple(dict.fromkeys(row.benchmark for row in ROWS.values()))
+
+
+def record(figure: dict[str, Any], root: Path = ROOT) -> None:
+    """Save a figure and update the tables, unless the figure has no row."""
+    if figure["bench"] in ROWS:
+        release = palm.__version__.partition(".dev")[0]
+        results = load(root) | {figure["bench"]: figure | {"release": release}}
+        lines = [f"{json.dumps(name)}: {json.dumps(results[name])}" for name in ROWS if name in results]
+        (root / RESULTS).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        write(root)
+
+
+def load(root: Path = ROOT) -> Results:
+    results: Results = json.loads((root / RESULTS).read_text())
+    return results
+
+
+def write(root: Path = ROOT) -> None:
+    for page, text in rendered(load(root), root).items():
+        (root / page).write_text(text, encoding="utf-8")
+
+
+def rendered(results: Results, root: Path = ROOT) -> dict[str, str]:
+    """Return the text of each page, with these results in its tables."""
+
+    def fill(table: re.Match[str]) -> str:
+        benchmarks = table["benchmarks"].split()
+        rows = _headline_table(results) if benchmarks == ["headlines"] else table_of(benchmarks, results)
+        return f"{table['begin']}{rows}\n"
+
+    return {page: TABLE.sub(fill, (root / page).read_text(encoding="utf-8")) for page in (PAGE, README)}
+
+
+def table_of(benchmarks: Sequence[str], results: Results) -> str:
+    """Return the figures of these benchmarks as a Markdown table."""
+    lines = [["Benchmark", "Workload", "PALM", "Others", "Rounds", "Release"]]
+    for name, row in ROWS.items():
+        if row.benchmark not in benchmarks:
+            continue
+        if name in results:
+            figure = results[name]
+            others = _listed(_peers(name, figure))
+            cells = [_palm_cell(figure), others, str(_rounds(figure)), figure.get("release", "")]
+        else:
+            cells = ["not measured", "", "0", ""]
+        lines.append([f"`{row.benchmark}`", row.workload, *cells])
+    return _markdown(lines)
+
+
+def _headline_table(results: Results) -> str:
+    lines = [["Workload", "PALM", "Compared with the best peer"]]
+    for name, workload in HEADLINES.items():
+        if name not in results:
+            lines.append([workload, "not measured", ""])
+            continue
+        figure = results[name]
+        if _rounds(figure) == 1:
+            workload += " (one round)"
+        lines.append([workload, _palm_cell(figure), _comparison(name, figure)])
+    return _markdown(lines)
+
+
+def _comparison(name: str, figure: dict[str, Any]) -> str:
+    """Say how many times as fast or slow PALM is as the best peer. The figure is a rate or a time."""
+    # A benchmark can also measure a variant of PALM, which is not a peer.
+    peers = {system: value for system, value in _peers(name, figure).items() if not system.startswith("PALM")}
+    if not peers:
+        return ""
+    if figure["unit"].endswith("/s"):
+        best = max(peers, key=peers.__getitem__)
+        speed = figure["palm"] / peers[best]
+    else:
+        best = min(peers, key=peers.__getitem__)
+        speed = peers[best] / figure["palm"]
+    peer = PEER_NAMES.get(best, best)
+    times = f"{max(speed, 1 / speed):.1f}"
+    if times == "1.0":
+        return f"as fast as {peer}"
+    if speed > 1:
+        return f"{times} times as fast as {peer}"
+    return f"{times} times as slow as {peer}"
+
+
+def _palm_cell(figure: dict[str, Any]) -> str:
+    value, *_ = figure.get("systems", {"PALM": figure["palm"]}).values()
+    return f"{_number(value)} {figure['unit']}"
+
+
+def _peers(name: str, figure: dict[str, Any]) -> dict[str, float]:
+    """Return the figures of the other systems, without the previous release."""
+    systems = list(figure.get("systems", {}).items())
+    peers = {system: value for system, value in systems[1:] if system != RELEASE}
+    if baseline := ROWS[name].baseline:
+        peers[baseline] = figure["raw"]
+    return peers
+
+
+def _rounds(figure: dict[str, Any]) -> int:
+    return len(figure["palm_rounds"]) or 1
+
+
+def _listed(systems: dict[str, float]) -> str:
+    return ", ".join(f"{system} {_number(value)}" for system, value in systems.items())
+
+
+def _number(value: float) -> str:
+    """Format a figure with three significant digits and no exponent."""
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"
+
+
+def _markdown(rows: list[list[str]]) -> str:
+    heading, *body = rows
+    return "\n".join(f"| {' | '.join(row)} |" for row in [heading, ["---"] * len(heading), *body])
+
+
+if __name__ == "__main__":
+    write()

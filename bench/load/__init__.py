@@ -1,2 +1,0 @@
-"""Workloads with slow functions, for PALM and for Celery and Dask if they are installed (`pip install -e
-'.[bench]'`)."""

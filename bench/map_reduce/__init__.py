@@ -1,0 +1,1 @@
+"""Benchmarks of a word count, beside Spark and Dask."""

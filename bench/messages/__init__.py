@@ -1,0 +1,1 @@
+"""Benchmarks of messages and calls, beside raw pyzmq, gRPC and the previous release."""

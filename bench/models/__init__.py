@@ -1,0 +1,1 @@
+"""Benchmarks of a batched model behind HTTP, beside FastAPI, LitServe and BentoML."""

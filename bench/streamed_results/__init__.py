@@ -1,0 +1,1 @@
+"""Benchmarks of a call's streamed results, ordinary and live, beside grpcio."""

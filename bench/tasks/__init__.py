@@ -1,0 +1,1 @@
+"""Benchmarks of background tasks on PostgreSQL, beside PgQueuer."""
