@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import repeat
 from typing import Any, Callable
 
-from palm.core.control import LiveReport
+from palm.core.control import LiveReport, LiveResults
 from palm.core.delivery.parts import Part
-from palm.core.effect import Absorbed, Deliver, Effect, Invoke, Moved, PublishRole, Send, Settled
+from palm.core.effect import Absorbed, Deliver, DeliverLive, Effect, Invoke, Moved, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, ControlReceived, Event, Finished, Offered
 from palm.core.message import Direction, Failure, Header, JobId, Status
 from palm.core.overload import decode_overloaded
@@ -42,6 +42,8 @@ class Recorder:
         self.listeners: list[Callable[[Entry], None]] = []
         self.jobs: dict[JobId, str] = {}
         """The name that the scenario gives to each job, by job id."""
+        self.on_live_results: Callable[[int, int, int], None] | None = None
+        """Receives a live stream's incarnation and job number, and how many more results have reached its client."""
         self._clock = clock
 
     def add(
@@ -227,6 +229,8 @@ class ClientInstrument:
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         if type(event) is Offered:
             self._record_accepted(event)
+        elif type(event) is ControlReceived and type(frame := event.control) is LiveResults:
+            self._report_live_results(frame, effects)
         for effect in effects:
             if self.notes_deliveries and type(effect) is Deliver and effect.in_order and not effect.emitted:
                 self._record_deliveries(effect)
@@ -251,6 +255,11 @@ class ClientInstrument:
     def refused(self, server: str, reason: str) -> None:
         """Record that a server's key-value store answered one of this client's operations with an error."""
         self._recorder.add(EntryKind.REFUSED, server=server, detail=reason)
+
+    def _report_live_results(self, frame: LiveResults, effects: list[Effect]) -> None:
+        if self._recorder.on_live_results is not None:
+            count = sum(len(effect.results) for effect in effects if type(effect) is DeliverLive)
+            self._recorder.on_live_results(frame.incarnation, frame.number, count)
 
     def _record_accepted(self, event: Offered) -> None:
         first = self._accepted.get(event.number, 0)

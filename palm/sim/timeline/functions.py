@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from contextlib import aclosing, suppress
 from functools import partial, wraps
 from itertools import count
@@ -101,6 +101,10 @@ class FunctionTracer:
         self._timeline.end(execution, "raised", text)
         report_blocking(RETURN, f"raises {text}")
 
+    def _delays_after_yield(self, execution: Execution, generator: object) -> Iterable[int]:
+        on_yield = self._timeline.on_yield
+        return () if on_yield is None else on_yield(execution, generator)
+
     # -- plain functions ----------------------------------------------------------------------------------------------
 
     def _wrap_plain(self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]) -> Function:
@@ -126,7 +130,10 @@ class FunctionTracer:
         try:
             for result in results:
                 first += [result][: MAX_SHOWN_RESULTS - len(first)]
+                delays_ns = self._delays_after_yield(execution, results)
                 yield result
+                for delay_ns in delays_ns:
+                    cast(effects.Process, effects.current_process()).block(delay_ns)
         except Exception as error:  # recorded, and raised again
             self._raised(execution, error)
             raise
@@ -174,7 +181,10 @@ class FunctionTracer:
                     while True:
                         result = await _report_awaits(execution, anext(results), results)
                         first += [result][: MAX_SHOWN_RESULTS - len(first)]
+                        delays_ns = self._delays_after_yield(execution, results)
                         yield result
+                        for delay_ns in delays_ns:
+                            await asyncio.sleep(delay_ns / NANOSECONDS)
                 except StopAsyncIteration:
                     self._returned(execution, first)
                 except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.sim.timeline.explain import cite, reference_execution
-from palm.sim.timeline.model import AWAIT, RETURN, SEND, START, Step, Timeline
+from palm.sim.timeline.model import AWAIT, RESULT, RETURN, SEND, START, Step, Timeline
 from palm.sim.user_code.effects import REQUEST_KINDS
 from palm.testing.explorer.injector import InjectedFault
 from palm.testing.explorer.plan import REROUTE
@@ -63,6 +63,8 @@ def _describe_position(fault: InjectedFault, reference: Timeline) -> str:
     step = fault.step
     if step.kind == START:
         return "before the function started"
+    if step.kind == RESULT:
+        return f"after its reader had received {step.description}, from {cite(step)}"
     if step.kind == RETURN:
         return "after the function had finished" + ("" if fault.is_late else ", before its reply was sent")
     if fault.point.phase == "before" and step.kind != AWAIT:
