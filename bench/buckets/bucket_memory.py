@@ -2,6 +2,8 @@
 
 That job both reads ahead and writes several files at once. Each size has fresh processes, because Linux keeps only one
 peak for each.
+
+The figure is that of the process that grows most.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The direct jobs of `file_jobs` with ten times the rows. The time may grow in proportion, but the memory must not.
 
 Each size has fresh processes, because Linux keeps only one peak for each. The large input takes 1 GB in /var/tmp.
+
+The memory is the peak of the client, the leader or the largest worker. A ratio of 1 means that it does not grow.
 """
 
 from __future__ import annotations

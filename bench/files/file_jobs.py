@@ -2,6 +2,9 @@
 
 The workload `convert` calls a function for each row and writes Parquet, and `totals` adds up the rows by customer.
 `slow` is `convert` with a function that sleeps. Spark needs the extra `bench`, and Java.
+
+The jobs without `direct` run in every third round. A job's ceiling is the servers' CPU time divided by the client's,
+which estimates how many workers one client can keep busy.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The peak memory of the direct job of `partition_jobs` with ten times the rows, and with ten times the partitions.
 
 Each size has fresh processes, because Linux keeps only one peak for each.
+
+It starts from a million rows, and reports the process that grows most.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The job of `keyed_totals` with a million users, whose states do not fit into PALM's cache."""
+"""The job of `keyed_totals` with a million users, whose states do not fit into PALM's cache.
+
+Each user has two events.
+"""
 
 from __future__ import annotations
 

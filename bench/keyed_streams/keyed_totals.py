@@ -2,6 +2,8 @@
 
 Both keep their state in SQLite and can resume after a crash. Bytewax runs in one process, takes a snapshot every
 second, and uses the same JSON library as PALM. It needs the extra `bench`.
+
+There are 200,000 events. Bytewax keeps all states in memory, while PALM loads them for each batch.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The visits of 10,000 users, from one JSON Lines file to another, compared with Bytewax's session windows.
 
 The clicks are up to two seconds out of order. The systems are set up as in `keyed_totals`, so both can resume.
+
+A `TimedServer` groups 200,000 clicks into 40,000 visits.
 """
 
 from __future__ import annotations

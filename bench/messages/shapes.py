@@ -3,6 +3,8 @@
 The servers and routes are those of `tests/budgets/shapes.py`. The client sends and receives bytes, so type hints cost
 time only in the server. A generator's or a scatter's parts count as messages. Each job is sized to take about `JOB_S`,
 and its results are checked.
+
+The functions only call a helper, so the figures measure PALM's overhead.
 """
 
 from __future__ import annotations

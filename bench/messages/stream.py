@@ -1,4 +1,7 @@
-"""Throughput of small messages through one server, with a full window."""
+"""Throughput of small messages through one server, with a full window.
+
+Raw pyzmq sends each message alone, while PALM packs the messages that are ready into one frame, so PALM can be ahead.
+"""
 
 from __future__ import annotations
 

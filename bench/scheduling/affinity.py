@@ -1,4 +1,8 @@
-"""Calls with an affinity key, from two clients to three instances: agreement, cache misses, a hot key and latency."""
+"""Calls with an affinity key, from two clients to three instances: agreement, cache misses, a hot key and latency.
+
+A cache miss takes 50 ms, or 0.5 s in the figure for `cold_start`. The single calls have another set-up than those of
+`unary`, so compare them only with each other.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs one workload on every system that is installed, each in a fresh cluster."""
+"""Runs one workload on every system that is installed, each in a fresh cluster.
+
+The functions sleep, in workers that run one task at a time. `on_celery` and `on_dask` describe the peers' settings.
+"""
 
 from __future__ import annotations
 

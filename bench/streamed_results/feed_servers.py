@@ -29,12 +29,8 @@ def start_palm(fleet: Fleet, target: str, round_trip_s: float = 0, package: Path
 
 def start_grpc(fleet: Fleet, side: str, round_trip_s: float = 0) -> Server:
     port = free_port()
-    process = fleet.child(
-        "bench.streamed_results.feeds:serve_grpc"
-        if side == "grpcio"
-        else "bench.streamed_results.feeds:serve_grpc_async",
-        port=port,
-    )
+    function = "serve_grpc" if side == "grpcio" else "serve_grpc_async"
+    process = fleet.child(f"bench.streamed_results.feeds:{function}", port=port)
     first_line(process)
     return Server(_address_behind_link(fleet, port, round_trip_s), process.pid)
 

@@ -1,6 +1,6 @@
-"""Streams of small results, ordinary and live: their age on arrival, and their rate.
+"""Streams of small results, ordinary and live: their latency and their rate.
 
-The age and the live rate are compared with grpcio, and the rates of ordinary streams with the previous release.
+The latency and the live rate are compared with grpcio, and the rates of ordinary streams with the previous release.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The jobs of `table_jobs` without `direct`, so that every table passes through the client, compared with Spark."""
+"""The jobs of `table_jobs` without `direct`, so that every table passes through the client, compared with Spark.
+
+Spark calls the same functions with `mapInArrow`.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ def test_recording_a_figure_keeps_the_others(root) -> None:
     table.record(
         among("everyday_rpc", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
     )
-    table.record(compared("stream", "messages/s", [512_345], [300_000], "", lambda *_: True).as_json(), root)
+    table.record(compared("chain", "messages/s", [512_345], [300_000], "", lambda *_: True).as_json(), root)
     text = (root / table.PAGE).read_text(encoding="utf-8")
     release = palm.__version__.partition(".dev")[0]
     assert f"| 0.4 s | Spark 0.5 | 3 | {release} |" in text
@@ -58,8 +58,8 @@ def test_readme_compares_palm_with_the_best_peer(root, unit, of_palm, expected) 
 
 
 def test_previous_release_is_not_shown(root) -> None:
-    table.record(compared("dataclass", "messages/s", [200_000], [43_200], "", lambda *_: True).as_json(), root)
-    assert "| 200,000 messages/s |  | 1 |" in (root / table.PAGE).read_text(encoding="utf-8")
+    table.record(compared("table_frames", "s", [2.5], [4.0], "", lambda *_: True).as_json(), root)
+    assert "| 2.5 s |  | 1 |" in (root / table.PAGE).read_text(encoding="utf-8")
 
 
 def test_previous_release_is_not_shown_among_other_systems(root) -> None:
