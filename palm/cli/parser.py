@@ -16,6 +16,9 @@ _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)
 an option, even if the subcommand accepts positional text that begins with a dash.
 """
 
+_SYNONYMS = {"serve": "run", "server": "run", "start": "run"}
+"""Other tools' words for a subcommand. By spelling alone, `serve` would suggest `secure`, and `start` `restart`."""
+
 
 class CommandParser(argparse.ArgumentParser):
     """An `ArgumentParser` with one-line errors and spelling suggestions. Subparsers use the same class."""
@@ -62,7 +65,9 @@ class CommandParser(argparse.ArgumentParser):
         the suggestion `top`.
         """
         if action.choices is not None and value not in action.choices:
-            hint = f"{did_you_mean(str(value), action.choices)}; choose from {', '.join(action.choices)}"
+            synonym = _SYNONYMS.get(value)
+            meant = synonym if synonym in action.choices else value
+            hint = f"{did_you_mean(str(meant), action.choices)}; choose from {', '.join(action.choices)}"
             raise argparse.ArgumentError(action, f"invalid choice: {value!r:.200}{hint}")
 
     def _parse_optional(self, arg_string: str) -> Any:

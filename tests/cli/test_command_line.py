@@ -250,6 +250,8 @@ def test_plain_job_on_many_files_asks_for_a_name(source: str, capsys: pytest.Cap
     [
         (["cal", "srv.f", "x"], "did you mean 'call'?"),
         (["rnu", "run"], "did you mean 'run'?"),
+        (["serve", "shop.py"], "did you mean 'run'?"),
+        (["start", "shop.py"], "did you mean 'run'?"),
         (["call", "hello", "srv.f"], "the form 'server.function'; the route comes first, then the message"),
         (["call", "srv.f", "x", "--timout", "3"], "palm call: unrecognized arguments: --timout 3 (did you mean '--t"),
         (["call", "srv.f", "--5"], "write -- before it"),
