@@ -54,7 +54,9 @@ TOPICS = {
         "Files Query Table Kafka Merge Connector Batch Record RecordBatch Unreadable",
     ),
     "streams": Topic(
-        "Stream API", "streams", "KeyedServer TimedServer StreamState WindowedServer Window WindowResult FailedEvent"
+        "Keyed stream API",
+        "streams",
+        "KeyedServer TimedServer StreamState WindowedServer Window WindowResult FailedEvent",
     ),
     "store": Topic("Store API", "store", "Store AsyncStore"),
     "django": Topic(

@@ -30,7 +30,7 @@ RULES = {
     "call": "calls.md",
     "job": "named-job-rules.md#standard-input-and-output-of-palm-job file-formats.md file-jobs.md",
     "tasks": "task-rules.md",
-    "jobs": "named-job-rules.md status.md#streams-in-palm-jobs-show",
+    "jobs": "named-job-rules.md status.md#keyed-streams-in-palm-jobs-show",
     "ps": "status.md#instance-states-in-palm-ps",
     "why": "status.md#waiting-work-in-palm-why",
     "health": "status.md#failures-of-palm-health",
