@@ -238,7 +238,7 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
 def _end_simulations(simulations: list[Simulation], item: pytest.Item) -> None:
     # After a test has failed, its clients may be unable to close. Do not let that error hide the test's own failure.
     kind = AssertionError if item.stash.get(_FAILED, False) else None
-    item.stash[_SIMULATIONS] = []  # pytest keeps every item until the session ends
+    item.stash.get(_SIMULATIONS, []).clear()  # pytest keeps every item until the session ends
     for simulation in reversed(simulations):
         simulation.__exit__(kind, None, None)
 

@@ -26,7 +26,7 @@ from palm.sim.services import sockets
 from palm.sim.services.advice import INHERITED_KIND, client_kind
 from palm.sim.services.transport import open_transport
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.concurrency.orphans import OwnedByProcess, silence_finalizers
+from palm.sim.user_code.concurrency.orphans import OwnedByProcess, remove_from_weak_dictionaries, silence_finalizers
 from palm.sim.user_code.concurrency.stacks import greenlet
 from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.concurrency.unwinding import close_completely
@@ -108,6 +108,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         for task in self._tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]  # private; the task is killed deliberately
         self._scheduler.stacks.at_close(partial(self._close_coroutines, list(self._generators)))
+        self._scheduler.stacks.at_close(lambda: remove_from_weak_dictionaries([self, *self._tasks]))
 
     def enter(self) -> None:
         """Make this loop the current thread's running loop."""
@@ -306,6 +307,8 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             sandbox.enter(previous)
 
     def _close_coroutines(self, generators: list[AsyncGenerator[Any, Any]]) -> None:
+        if not (self._tasks or generators or self._generators or self._wrapped):
+            return  # entering the process would switch its globals
         with sandbox.entered(self._environment):
             for task in list(self._tasks):
                 close_completely(task.get_coro())

@@ -1,15 +1,17 @@
-"""Suppresses the "never closed" warnings of async clients and connection pools whose simulated process has died.
+"""Disposes of the async clients, connection pools and tasks whose simulated process has died.
 
-Without this module, the garbage collector would emit those warnings during some later test.
+Without this module, the garbage collector would emit their "never closed" warnings during some later test, or could not
+free them at all.
 """
 
 from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from types import FunctionType
 from typing import Any
 
 from greenlet import GreenletExit
@@ -63,6 +65,19 @@ def _unless_orphaned(real: Callable[[Any], None]) -> Callable[[Any], None]:
             real(self)
 
     return __del__
+
+
+def remove_from_weak_dictionaries(orphans: Iterable[object]) -> None:
+    """Tell the weak dictionaries that have these objects that they are gone.
+
+    A library such as anyio keeps its state of each task and loop in a `WeakKeyDictionary`, with values that refer to
+    their keys. It deletes an entry when the task ends, so one that was killed would keep its whole simulation alive.
+    """
+    for orphan in orphans:
+        for reference in weakref.getweakrefs(orphan):
+            remove = getattr(reference, "__callback__", None) if isinstance(reference, weakref.ref) else None
+            if type(remove) is FunctionType and remove.__module__ == "weakref":  # not a finalizer of somebody's own
+                remove(reference)
 
 
 def watch_sqlalchemy_pools() -> None:
