@@ -1,11 +1,14 @@
 """A switch between processes notices every kind of change, although it compares most parts only in bulk."""
 
+from dataclasses import replace
 from types import ModuleType
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from palm.sim.user_code.patching.patches import patched
+from palm.sim.user_code.processes import change_detector
 from palm.sim.user_code.processes.process_globals import ProcessGlobals, Sharing
 
 SOURCE = """
@@ -50,15 +53,25 @@ def load():
     return module
 
 
-@given(st.lists(st.tuples(st.sampled_from(["a", "b", None]), st.sampled_from(CHANGES))))
-def test_each_process_sees_only_its_own_changes(steps):
-    shared, state = load(), ProcessGlobals()
+@given(st.lists(st.tuples(st.sampled_from(["a", "b", None]), st.sampled_from(CHANGES))), st.integers(1, 20))
+def test_each_process_sees_only_its_own_changes(steps, parts_per_block):
+    with patched(change_detector, "PARTS_PER_BLOCK", parts_per_block):
+        shared, state = load(), ProcessGlobals()
+        state.watch([shared])
+        for _ in range(2):  # the second run begins with what the first has learned
+            run_and_compare(steps, shared, state)
+            state.reset()
+            assert eval(STATE, vars(shared)) == eval(STATE, vars(load()))
+
+
+def run_and_compare(steps, shared, state):
     separate = {process: load() for process in ("a", "b", None)}
-    state.watch([shared])
     state.fork("a")
     state.fork("b")
     for process, change in steps:
         state.switch_to(process)
+        if change == "pass":  # a late import, which extends the last block
+            state.import_for_all(load(), lambda: None)
         assert eval(STATE, vars(shared)) == eval(STATE, vars(separate[process]))
         for module in (shared, separate[process]):
             exec(change, vars(module))
@@ -108,3 +121,16 @@ def test_an_import_never_preserves_a_runs_changes_to_shared_objects(authors):
     imported_first = [number for number in imported if "run" not in authors[:number]]
     assert list(module.table) == ["a", *imported]
     assert module.second == sorted(module.members) == imported_first
+
+
+def test_a_late_import_does_not_read_every_part_again():
+    """Otherwise an application's hundreds of migrations would cost the square of their number."""
+    state, large, reads = ProcessGlobals(), ModuleType("large"), []
+    large.rows = [[] for _ in range(10 * change_detector.PARTS_PER_BLOCK)]
+    state.watch([large])
+    state.parts[:] = [replace(part, read=lambda read=part.read: reads.append(1) or read()) for part in state.parts]
+    state.fork("a")
+    reads.clear()
+    state.import_for_all(load(), lambda: None)
+    state.switch_to(None)
+    assert len(reads) <= 2 * change_detector.PARTS_PER_BLOCK

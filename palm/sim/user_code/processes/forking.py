@@ -8,9 +8,10 @@ import os
 import queue
 import sqlite3
 import sys
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
 from copy import copy
 from functools import cache, lru_cache, update_wrapper
+from itertools import compress, repeat
 from operator import is_
 from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NoReturn
@@ -45,8 +46,6 @@ class Copies:
         self._copies: dict[int, Any] = {}
 
     def replace_in(self, contents: Contents) -> Contents:
-        if not any(map(_may_need_copy, set(map(type, contents)))):  # as for nearly all parts
-            return contents
         replaced = tuple(map(self._own, contents))
         return contents if all(map(is_, replaced, contents)) else replaced
 
@@ -130,6 +129,11 @@ def is_copied(value: object) -> bool:
     return type(value) in _COPIED or type(value).__module__ == "cimpl" or _is_small_array(value)
 
 
+def may_need_copies(contents: Contents) -> bool:
+    """Whether `Copies.replace_in` could change the contents of a part, judging only by their types."""
+    return any(map(_may_need_copy, set(map(type, contents))))
+
+
 @lru_cache(maxsize=4096)
 def _may_need_copy(kind: type) -> bool:
     is_wrapper = kind in (*_BOUND_METHODS, staticmethod, classmethod)
@@ -175,6 +179,11 @@ def _reopen(original: sqlite3.Connection) -> sqlite3.Connection:
 
 def is_cache(value: object) -> bool:
     return type(value) is _Cache
+
+
+def caches_among(values: Collection[Any]) -> list[Any]:
+    """Do as `filter(is_cache, values)` does, without a call for each of the thousands of values."""
+    return list(compress(values, map(is_, map(type, values), repeat(_Cache))))
 
 
 def is_application(value: object) -> bool:

@@ -28,6 +28,8 @@ _OPAQUE_PACKAGES = TOOLS | {"palm", "unittest", "logging", "concurrent", "enum",
 """The packages whose objects are immutable, belong to the test, or stand for something outside the process."""
 _OPAQUE_CLASSES = (type, ModuleType, threading.Thread, _thread._local)
 _ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
+_WITHOUT_ATTRIBUTES = frozenset({dict, list, set, tuple, frozenset, CellType})
+"""The most common objects, for which a search should not raise and catch an AttributeError."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -144,7 +146,7 @@ def _is_opaque_class(kind: type) -> bool:
 
 
 def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
-    """Return the mutable parts of one object, and the objects that it refers to."""
+    """Return the mutable parts of one object, and the objects that it refers to, except for numbers and strings."""
     kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
     parts = list(_own_parts(value))
     referents = [item for part in parts for item in part.read()]
@@ -162,11 +164,12 @@ def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
         referents += gc.get_referents(value)  # its default
     elif kind is partial:
         referents += [value.func, value.args, value.keywords]
-    with suppress(AttributeError):
-        attributes = object.__getattribute__(value, "__dict__")
-        if attributes or kind is not FunctionType:
-            referents.append(attributes)
-    return parts, referents
+    if kind not in _WITHOUT_ATTRIBUTES:
+        with suppress(AttributeError):
+            attributes = object.__getattribute__(value, "__dict__")
+            if attributes or kind is not FunctionType:
+                referents.append(attributes)
+    return parts, [referent for referent in referents if type(referent) not in _ATOMS]
 
 
 def _own_parts(value: Any) -> Iterator[Part]:
@@ -180,12 +183,17 @@ def _own_parts(value: Any) -> Iterator[Part]:
             # A subclass may have its own `__iter__`, but the garbage collector cannot see bytes.
             own = (value,) if kind is base or base is bytearray else ()
             yield Part(partial(_read_items, base, value), partial(_write_items, base, add, value), value, own)
+    for slot in _slots_of(kind):
+        yield Part(partial(_read_slot, value, slot), partial(_write_slot, value, slot), value)
+
+
+@lru_cache(maxsize=4096)
+def _slots_of(kind: type) -> list[Any]:
     slots = [vars(CellType)["cell_contents"]] if kind is CellType else []
     for names in map(vars, kind.__mro__):
         if "__slots__" in names:
             slots += [slot for slot in names.values() if type(slot) is MemberDescriptorType]
-    for slot in slots:
-        yield Part(partial(_read_slot, value, slot), partial(_write_slot, value, slot), value)
+    return slots
 
 
 # The methods of the base class are called, because a subclass such as a cache may do more than store items.

@@ -22,6 +22,14 @@ def is_model(kind: type) -> bool:
     return is_django_model(kind) or any(package_of(base) == "sqlalchemy" for base in metaclass.__mro__)
 
 
+def is_migration_step(value: object) -> bool:
+    """Whether a value is an operation in a Django migration.
+
+    No request changes one, and their fields can make up most of the mutable objects in an application's modules.
+    """
+    return issubclass(type(value), getattr(sys.modules.get("django.db.migrations.operations.base"), "Operation", ()))
+
+
 def belongs_to_orm(value: object) -> bool:
     """Whether a model's attribute is one of the ORM's, or a descriptor of another library that extends the ORM."""
     kind: type = type(value)

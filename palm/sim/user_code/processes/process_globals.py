@@ -19,12 +19,14 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
+from palm.sim.user_code.processes.change_detector import ChangeDetector
 from palm.sim.user_code.processes.forking import (
     Copies,
+    caches_among,
     engine_class,
     is_application,
-    is_cache,
     is_peewee_database,
+    may_need_copies,
     replace_pool,
 )
 from palm.sim.user_code.processes.mapped_classes import (
@@ -36,7 +38,6 @@ from palm.sim.user_code.processes.mapped_classes import (
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
     Part,
-    Snapshot,
     is_opaque,
     is_same,
     library_globals,
@@ -44,7 +45,7 @@ from palm.sim.user_code.processes.mutable_parts import (
     namespace,
     parts_of,
 )
-from palm.sim.user_code.processes.orm_models import belongs_to_orm, is_model
+from palm.sim.user_code.processes.orm_models import belongs_to_orm, is_migration_step, is_model
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000
@@ -80,10 +81,9 @@ class ProcessGlobals:
         """The contents that `reset` restores."""
         self._shared_parts: list[Part] = []
         """The parts that are reset, but never swapped."""
-        self._active: set[int] = set()
-        """The indexes of the parts that each switch reads, because their owners have changed before."""
-        self._idle: Snapshot | None = None
-        """The other parts, which are nearly all."""
+        self._changes = ChangeDetector(self.parts)
+        self._without_copies: list[Contents | None] = []
+        """For each part, contents that are known to have nothing that a new process must copy."""
         self._seen: dict[int, object] = {}
         self._shared: set[int] = set()
         self._engines: list[Any] = []
@@ -109,8 +109,8 @@ class ProcessGlobals:
         # A model class of an ORM is tied to registries in its library, which all processes share.
         self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind) and kind not in models])
         self._share([value for kind in models for value in vars(kind).values() if belongs_to_orm(value)])
-        kept = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.kept]
-        shared = [vars(holder).get(name) for holder, sharing in sharings for name in sharing.shared]
+        kept = [value for holder, sharing in sharings for value in _values_of(holder, sharing.kept)]
+        shared = [value for holder, sharing in sharings for value in _values_of(holder, sharing.shared)]
         registries = list(filter(is_empty_registry, shared))  # each process fills its own, even if the test names it
         self._share(list(map(without_empty_registry, kept)))
         shared_parts = self._share(list(map(without_empty_registry, shared)))
@@ -121,17 +121,17 @@ class ProcessGlobals:
         private += self._search([*values, *objects, *self._engines[known_engines:], *registries])
         self.parts += private
         self._shared_parts += shared_parts
-        self._idle = None
         self._saved[None] += [part.read() for part in private]
         self._initial += [(part, part.read()) for part in (*resettable, *private)]
-        self._caches += [value for part in resettable for value in part.read() if is_cache(value)]
+        self._caches += caches_among([value for part in resettable for value in part.read()])
         self.switch_to(process)
 
     def new_values(self) -> tuple[list[Any], list[Any]]:
         """Return the objects stored since `watch`: first those in shared variables and objects, then the others."""
-        shared = [vars(holder).get(name) for holder, sharing in self.sharings for name in sharing.shared]
+        shared = [value for holder, sharing in self.sharings for value in _values_of(holder, sharing.shared)]
         shared += [value for part in self._shared_parts for value in part.read()]
-        private = [value for part in self.parts for value in part.read()]
+        saved = self._save()
+        private = [value for index in sorted(self._changes.active) for value in saved[index]]
         return list(filter(self._is_new, shared)), list(filter(self._is_new, private))
 
     def is_separated(self, value: object) -> bool:
@@ -144,7 +144,7 @@ class ProcessGlobals:
         finish_mappings(self._plain_classes)
         self._save()
         self._saved[process] = self._copied_contents(0)
-        self.switch_to(process)
+        self._restore(process)
         for engine in self._engines:
             replace_pool(engine)
 
@@ -154,22 +154,16 @@ class ProcessGlobals:
             process = None
         if process is self._current:
             return
-        self.before_switch(self._current)
-        before, after = self._save(), self._saved[process]
-        if len(after) < len(self.parts):
-            after += self._copied_contents(len(after))
-        for index in compress(count(), map(is_not, before, after)):
-            self._active.add(index)
-            with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
-                self.parts[index].write(after[index])
-        self._current = process
+        self._save()
+        self._restore(process)
 
     def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
         """Run an import, which happens only once, and apply its changes to all processes and later runs."""
-        with self.changing_all() as added:
-            load()
-            finish_mappings(self._plain_classes)
-        self.watch([module], added)
+        with self.outside_processes():
+            with self.changing_all() as added:
+                load()
+                finish_mappings(self._plain_classes)
+            self.watch([module], added)
 
     @contextmanager
     def changing_all(self) -> Iterator[list[Any]]:
@@ -185,13 +179,13 @@ class ProcessGlobals:
                 if part not in shared_before and not is_same(new := part.read(), old):
                     self._initial.append((part, new))
             self._keep_shared_changes(shared_before, self._initial[:known])
-            for index, (old, new) in enumerate(zip(before, self._save(), strict=False)):
-                if new is not old:
-                    added += new
-                    self._initial.append((self.parts[index], new))
-                    for saved in self._saved.values():
-                        if index < len(saved):
-                            saved[index] = new
+            after = self._save()
+            for index in compress(count(), map(is_not, before, after)):
+                added += after[index]
+                self._initial.append((self.parts[index], after[index]))
+                for saved in self._saved.values():
+                    if index < len(saved):
+                        saved[index] = after[index]
 
     @contextmanager
     def outside_processes(self) -> Iterator[None]:
@@ -210,17 +204,37 @@ class ProcessGlobals:
     def reset(self) -> None:
         """Forget all processes, and restore the state that the modules had when they were first watched."""
         self.switch_to(None)
+        self._save()
+        unchanged = set(self.parts).difference(self.parts[index] for index in self._changes.active)
         for part, contents in self._initial:
-            if not is_same(part.read(), contents):
+            if part not in unchanged and not is_same(part.read(), contents):
                 part.write(contents)
         for cache in self._caches:
             cache.cache_clear()
         self._saved = {None: self._saved[None]}
 
+    def _restore(self, process: object) -> None:
+        """Replace the current state, which has just been saved, with that of `process`."""
+        self.before_switch(self._current)
+        before, after = self._saved[self._current], self._saved[process]
+        if len(after) < len(self.parts):
+            after += self._copied_contents(len(after))
+        for index in compress(count(), map(is_not, before, after)):
+            self._changes.active.add(index)
+            with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
+                self.parts[index].write(after[index])
+        self._current = process
+
     def _copied_contents(self, start: int) -> list[Contents]:
         """Return the test's contents of the parts from index `start` on, as a new process gets them."""
-        copies = Copies(self._shared, proxies_caches=self.serves_web)
-        return list(map(copies.replace_in, self._saved[None][start:]))
+        own, copies = list(self._saved[None]), Copies(self._shared, proxies_caches=self.serves_web)
+        self._without_copies += [None] * (len(own) - len(self._without_copies))
+        for index in compress(count(), map(is_not, self._saved[None], self._without_copies)):
+            if not may_need_copies(own[index]):  # as for nearly all parts
+                self._without_copies[index] = own[index]
+            elif index >= start:
+                own[index] = copies.replace_in(own[index])
+        return own[start:]
 
     def _keep_shared_changes(self, before: dict[Part, Contents], initial: list[tuple[Part, Contents]]) -> None:
         """Make `reset` keep the changes to shared objects since `before`, but not those that the run made earlier."""
@@ -236,37 +250,30 @@ class ProcessGlobals:
 
     def _save(self) -> list[Contents]:
         saved = self._saved[self._current]
-        is_quiet = self._idle is not None and self._idle.is_current()
-        for index in self._active if is_quiet else range(len(self.parts)):
-            if not is_same(contents := self.parts[index].read(), saved[index]):
-                saved[index] = contents
-                self._active.add(index)
-        if not is_quiet:
-            owners = {id(self.parts[index].owner) for index in self._active}
-            self._active = {index for index, part in enumerate(self.parts) if id(part.owner) in owners}
-            self._idle = Snapshot([part for part in self.parts if id(part.owner) not in owners])
+        self._changes.update(saved)
         return saved
 
     def _is_new(self, value: object) -> bool:
         return not is_opaque(value) and id(value) not in self._seen and not self._is_skipped(value)
 
     def _is_skipped(self, value: object) -> bool:
-        return self.serves_web and is_application(value)
+        return self.serves_web and (is_application(value) or is_migration_step(value))
 
     def _share(self, values: list[Any]) -> list[Part]:
         """Mark all that the values refer to as shared, except for connection pools. Return the parts found."""
         found: list[Part] = []
         skipped, engine = library_globals(), engine_class()
         for value in values:
-            if id(value) in self._seen or id(value) in skipped or self._is_skipped(value):
+            key = id(value)  # each call runs the audit hooks
+            if key in self._seen or key in skipped or self._is_skipped(value):
                 continue
             if type(value) is engine:
                 self._engines.append(value)
                 continue
             if is_peewee_database(value):  # a search from the module finds it, and gives each process its own lock
                 continue
-            self._seen[id(value)] = value
-            self._shared.add(id(value))
+            self._seen[key] = value
+            self._shared.add(key)
             if not is_opaque(value):
                 parts, referents = parts_of(value)
                 found += parts
@@ -279,14 +286,14 @@ class ProcessGlobals:
         known = len(self._seen)
         skipped, engine = library_globals(), engine_class()
         for value in values:
-            if id(value) in self._seen or id(value) in skipped or is_opaque(value) or self._is_skipped(value):
+            if is_opaque(value) or (key := id(value)) in self._seen or key in skipped or self._is_skipped(value):
                 continue
             if not is_in_library and _is_library_object(value):
                 if is_empty_registry(value):  # its tables may be so many that they stay shared, but it must not
                     found += self._search([value.metadata])
                 found += self._search([value], is_in_library=True)
                 continue
-            self._seen[id(value)] = value
+            self._seen[key] = value
             if type(value) is Random:
                 # It stays shared, because copies of an unseeded generator would give all processes the same numbers.
                 self._initial.append((Part(value.getstate, value.setstate), value.getstate()))
@@ -300,6 +307,10 @@ class ProcessGlobals:
                     self._seen.popitem()
                 return []
         return found
+
+
+def _values_of(holder: ModuleType | type, names: Collection[str]) -> list[Any]:
+    return list(compress(vars(holder).values(), map(names.__contains__, vars(holder))))
 
 
 def _classes_of(module: ModuleType) -> list[type]:

@@ -20,6 +20,7 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.references import related_modules
 from palm.sim.user_code.processes.forking import (
     ProcessCache,
+    caches_among,
     engine_class,
     is_application,
     is_application_class,
@@ -66,8 +67,7 @@ class ApplicationState(ProcessGlobals):
                 self._separate_everything(app)
             else:
                 self._separate_state_attribute(app)
-        self._shared_caches = list(filter(is_cache, map(self._seen.get, self._shared)))
-        self._idle = None
+        self._shared_caches = [cache for cache in caches_among(self._seen.values()) if id(cache) in self._shared]
 
     def fork(self, process: object) -> None:
         super().fork(process)
@@ -175,7 +175,7 @@ class ApplicationState(ProcessGlobals):
                 else:
                     holders += value.__closure__ or ()
             level = list(filter(gc.is_tracked, gc.get_referents(*holders)))
-            if self.serves_web and any(map(is_cache, level)):
+            if self.serves_web and caches_among(level):
                 _proxy_caches(holders)
 
 
