@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, nullcontext
 from contextvars import Context, copy_context
 from types import MethodType
 from typing import Any
@@ -18,14 +18,12 @@ import pytest
 
 from palm.sim.user_code import web_test
 from palm.sim.user_code.patching.patches import patched
-from palm.testing.explorer.pytest_session import fixture_code, tear_down_fixtures
+from palm.testing.explorer.pytest_session import MOVED_FIXTURES, discard_fixtures, fixture_code
 from palm.testing.explorer.web_tests import calls_serve_web
 from palm.testing.simulate import Simulation
 
-_MOVED = pytest.StashKey[set[str]]()
-"""The names of a test's fixtures that run on the simulator's loop. The key is absent if none may."""
 _FAILED = pytest.StashKey["pytest.FixtureDef[Any]"]()
-"""The fixture whose set-up has failed on the simulator's loop."""
+"""The fixture whose set-up has failed, if it or an earlier one ran on the simulator's loop."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -33,7 +31,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     if not isinstance(item, pytest.Function) or not calls_serve_web([item.function, *fixture_code(item)]):
         return (yield)
     if getattr(item.obj, "is_explored", False):
-        item.stash[_MOVED] = set()
+        item.stash[MOVED_FIXTURES] = set()
     with web_test.running():
         return (yield)
 
@@ -50,49 +48,53 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
     except Exception as error:
         if _FAILED not in item.stash or not isinstance(item, pytest.Function):
             raise
-        del item.stash[_MOVED]
+        del item.stash[MOVED_FIXTURES]
         item.stash[_FAILED].finish(item._request)  # type: ignore[arg-type]  # it only needs the request's node
-        _discard_fixtures(item)
+        discard_fixtures(item)
         try:
             item._request._fillfixtures()
         except (Exception, pytest.fail.Exception):  # so the loop was not the cause
-            _discard_fixtures(item)
+            discard_fixtures(item)
             raise error from error.__cause__
         return None
-
-
-def _discard_fixtures(item: pytest.Function) -> None:
-    for _ in item.fixturenames:  # each error ends one fixture; `sim` raises the simulator's refusals again
-        with suppress(Exception):
-            tear_down_fixtures(item)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # the other plugins must see a synchronous fixture
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Generator[None, object, object]:
     __tracebackhide__ = True
-    stash, function = request._pyfuncitem.stash, fixturedef.func
-    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-    if _MOVED not in stash or not is_async or fixturedef.scope != "function":
+    stash = request._pyfuncitem.stash
+    if MOVED_FIXTURES not in stash or fixturedef.scope != "function":
         return (yield)
+    moves = _needs_simulated_loop(fixturedef, request)
+    if moves:
+        stash[MOVED_FIXTURES].add(fixturedef.argname)
+    with patched(fixturedef, "func", _moved(fixturedef.func, request)) if moves else nullcontext():
+        try:
+            return (yield)
+        except Exception:
+            if stash[MOVED_FIXTURES]:
+                stash[_FAILED] = fixturedef
+            raise
+
+
+def _needs_simulated_loop(fixturedef: pytest.FixtureDef[Any], request: Any) -> bool:
+    if not (inspect.iscoroutinefunction(fixturedef.func) or inspect.isasyncgenfunction(fixturedef.func)):
+        return False
+    if "sim" in fixturedef.argnames:
+        return isinstance(request.getfixturevalue("sim"), Simulation)
     # A fixture that uses a moved one must stay on the same loop as that.
-    if stash[_MOVED].isdisjoint(fixturedef.argnames) and "sim" not in fixturedef.argnames:
-        return (yield)
-    if not isinstance(sim := request.getfixturevalue("sim"), Simulation):
-        return (yield)
-    stash[_MOVED].add(fixturedef.argname)
+    return not request._pyfuncitem.stash[MOVED_FIXTURES].isdisjoint(fixturedef.argnames)
+
+
+def _moved(function: Callable[..., Any], request: Any) -> Callable[..., Iterator[object]]:
     if isinstance(function, MethodType) and isinstance(request.instance, type(function.__self__)):
         function = MethodType(function.__func__, request.instance)  # as pytest does, which has bound another instance
 
     def fixture(**arguments: Any) -> Iterator[object]:
         __tracebackhide__ = True
-        yield from _on_simulated_loop(sim, function, arguments)
+        yield from _on_simulated_loop(request.getfixturevalue("sim"), function, arguments)
 
-    with patched(fixturedef, "func", fixture):
-        try:
-            return (yield)
-        except Exception:
-            stash[_FAILED] = fixturedef
-            raise
+    return fixture
 
 
 def _on_simulated_loop(sim: Simulation, function: Callable[..., Any], arguments: dict[str, Any]) -> Iterator[object]:

@@ -74,18 +74,20 @@ class TestInAClass:
         assert is_simulated(self.loop)
 
 
-@fixture(params=["run", "subprocess", "other loop"])
+@fixture(params=["run", "subprocess", "other loop", "teardown"])
 async def blocking(request, sim, unrelated_loop):
     client = sim.serve_web(app).client()
     if request.param == "run":
         sim.run(1)
     elif request.param == "subprocess":
         subprocess.run([sys.executable, "-S", "-c", ""], check=True)
-    else:
+    elif request.param == "other loop":
         future = unrelated_loop.create_future()
         unrelated_loop.call_soon(future.set_result, None)
         await future
-    return client
+    yield client
+    if request.param == "teardown":
+        sim.run(1)
 
 
 @briefly

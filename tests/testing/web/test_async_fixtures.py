@@ -23,5 +23,5 @@ def test_fixtures_that_request_sim_run_on_its_loop(
     (tmp_path / "test_fixtures.py").write_text(Path(__file__).with_name("async_fixtures.py").read_text())
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings =\n error\n ignore::palm.testing.WeakTestWarning")
     ended = command(tmp_path, f"pytest {OPTIONS[plugin]}")
-    assert "7 passed, 1 error" in ended.stdout, ended.stdout + ended.stderr
+    assert "8 passed, 1 error" in ended.stdout, ended.stdout + ended.stderr
     assert "test_an_error_is_reported - KeyError" in ended.stdout
