@@ -18,9 +18,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import count, islice, takewhile, zip_longest
+from itertools import count, zip_longest
 from math import inf
 from typing import NamedTuple
 
@@ -170,7 +169,7 @@ class Search:
             priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
             heappush(self._singles, Candidate(priority, next(self._order), Plan(baseline.plan.seed + number), "seed"))
         self._add_reroutes(baseline)
-        self._concurrent_steps = _concurrent_steps(baseline) if baseline.routes else set()
+        self._concurrent_steps = _concurrent_steps(baseline)
         self._probe = self._advance_probe()
 
     def pop(self, spent_share: float, runs: int) -> Candidate | None:
@@ -275,7 +274,7 @@ class Search:
         self._coverage.reroutes += len(ways)
         for rank, index in enumerate(_evenly_spread(len(ways))):
             route, skips = ways[index]
-            group = REROUTE, route.name.partition(" ")[0]  # paths differ between Hypothesis examples
+            group = REROUTE, route.number, skips  # each Hypothesis example continues where the last one stopped
             priority = self._coverage.tried[group] + FIRST_REROUTE_PRIORITY + rank * REROUTE_WEIGHT
             plan = Plan(baseline.plan.seed, (Point(REROUTE, "before", REQUEST, route.number, skips=skips),))
             heappush(self._singles, Candidate(priority, next(self._order), plan, group))
@@ -286,7 +285,7 @@ class Search:
         if rerouted.point.fault != REROUTE or (request := rerouted.step.execution) is None:
             return
         neighbours = [other for other in run.timeline.executions if other.instance == request.instance]
-        overlapping = [other for other in neighbours if _are_concurrent(request, other)]
+        overlapping = [other for other in neighbours if _overlap(request, other)]
         if not overlapping:
             return
         ranking = Ranking(run.timeline)
@@ -295,8 +294,9 @@ class Search:
                 continue
             group = StaggerGroup(first.group, opportunity.site)
             for point, weight, _ in self._choices_at(opportunity, ranking):
-                if point.fault == "delay" and (rank := self._pair_counts[group]) < MAX_STAGGERS:
-                    self._pair_counts[group] += 1
+                # All reroutes share this limit, because a test may send many equal requests at once.
+                if point.fault == "delay" and (rank := self._pair_counts[REROUTE, opportunity.site]) < MAX_STAGGERS:
+                    self._pair_counts[REROUTE, opportunity.site] += 1
                     self._coverage.points += 1
                     plan = Plan(run.plan.seed, (rerouted.point, point))
                     heappush(self._singles, Candidate(rank + STAGGER_WEIGHT + weight, next(self._order), plan, group))
@@ -436,18 +436,13 @@ def is_midway(step: Step, phase: Phase) -> bool:
 
 
 def _concurrent_steps(run: Run) -> set[tuple[str, int]]:
-    """Return the kind and number of each step that a request made before its response, if it overlapped another."""
-    requests = [execution for execution in run.timeline.executions if execution.request is not None]
-    concurrent: set[Execution] = set()
-    for position, request in enumerate(requests):
-        # The requests are in the order of their starts.
-        for later in takewhile(partial(_are_concurrent, request), islice(requests, position + 1, None)):
-            concurrent |= {request, later}
-    steps = (step for request in concurrent for step in request.steps)
+    """Return the kind and number of each step that a concurrent request made before its response."""
+    messages = {route.message for route in run.routes if route.is_concurrent}
+    steps = (step for request in run.timeline.executions if request.message in messages for step in request.steps)
     return {(step.kind, step.number) for step in steps if not step.is_after_response}
 
 
-def _are_concurrent(request: Execution, other: Execution) -> bool:
+def _overlap(request: Execution, other: Execution) -> bool:
     """Whether each of two requests started before the other's response."""
     if request is other or not request.steps or not other.steps:
         return False

@@ -13,6 +13,8 @@ import flask
 import httpx
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from palm.testing import Simulation, explore
 from palm.testing.explorer.plan import Plan
@@ -339,6 +341,21 @@ def test_another_process_is_tried_first_and_is_reported_and_replayed(monkeypatch
     assert report_of(test) == report
 
 
+def test_hypothesis_examples_together_try_each_request_on_another_process():
+    moved = set()
+
+    @settings(max_examples=3)
+    @given(page=st.integers())
+    @explore(budget_s=1e-6)
+    def test(sim, page):
+        client = sim.serve_web(create_flask(), instances=2, realistic=True).client()
+        hosts = [client.get("/me", params={"page": page}).headers["X-Host"] for _ in range(5)]
+        moved.update(number for number, host in enumerate(hosts) if host != f"web[{number % 2}]")
+
+    test()
+    assert moved == set(range(5))
+
+
 def test_the_coverage_counts_the_requests_on_other_processes(capsys):
     with_each()(lambda sim: change_price(sim, has_cache=False))()
     assert "sent a request to another process in 4 of 4 ways" in capsys.readouterr().out
@@ -409,18 +426,21 @@ def faults_in_order(*, realistic, survives_kills):
 
     def create(folder):
         def app(environ, start_response):
-            (folder / "first").write_text("")
-            (folder / "second").write_text("")
+            (folder / "order").touch()
             return bank(environ, start_response)
 
         return app
+
+    async def post(web, after_s):
+        await asyncio.sleep(after_s)
+        await web.post("/orders")
 
     @with_each("kill", "delay")
     async def test(sim):
         try:
             async with sim.serve_web(create(sim.folder), realistic=realistic).async_client() as web:
                 await web.post("/login")
-                await asyncio.gather(web.post("/a"), web.post("/b"), return_exceptions=survives_kills)
+                await asyncio.gather(post(web, 0), post(web, 0.05), return_exceptions=survives_kills)
         finally:
             faults.extend(step.description for step in sim.timeline.steps if step.is_fault)
 
