@@ -71,7 +71,7 @@ BUGS = (
     Planted(
         "begun-anew-for-the-caller",
         "messaging.jobs.streamed_results:StreamedResults.filter_partial",
-        prepend("early = early._replace(first=len(self._delivered))"),
+        prepend("early = early._replace(first=len(self._delivered)); self._agrees_until[peer] = early.first"),
         "a caller gets duplicate results when another instance reruns a generator",
         {"calls/stream": "exactly-once"},
     ),
