@@ -45,7 +45,7 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
     __tracebackhide__ = True
     try:
         return (yield)
-    except Exception as error:
+    except Exception as error:  # raised again, unless the second attempt succeeds
         if _FAILED not in item.stash or not isinstance(item, pytest.Function):
             raise
         del item.stash[MOVED_FIXTURES]
@@ -71,7 +71,7 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Ge
     with patched(fixturedef, "func", _moved(fixturedef.func, request)) if moves else nullcontext():
         try:
             return (yield)
-        except Exception:
+        except Exception:  # noted, and raised again
             if stash[MOVED_FIXTURES]:
                 stash[_FAILED] = fixturedef
             raise
