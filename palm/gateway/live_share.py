@@ -9,6 +9,7 @@ Windows are not reserved in advance, because most feeds are idle, and never fill
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Self
 
@@ -54,6 +55,7 @@ class LiveShare:
         self._held_bytes = 0
         self._unreported = self._unreported_bytes = 0
         self._report_at = self._report_at_bytes = 0
+        self._next_report: asyncio.Handle | None = None
 
     def __enter__(self) -> Self:
         self._runner.when_live(self._start)
@@ -64,6 +66,8 @@ class LiveShare:
             self._budget.live_streams -= 1
             self._hold(-self._held_bytes)
         self.is_open = False
+        if self._next_report is not None:
+            self._next_report.cancel()
         # Break the reference cycles through the job, so that its payload and results are freed at once.
         self._runner.live_pacer = None
         self._runner.when_live(None)
@@ -75,13 +79,21 @@ class LiveShare:
         """Record that the reader's connection has taken a result, which makes room for more."""
         if not self.is_open:
             return
-        self._hold(-len(result))
+        size_bytes = len(result)
+        self._held_bytes -= size_bytes
+        self._budget.hold_live(-size_bytes)
         self._unreported += 1
-        self._unreported_bytes += len(result)
-        if self._unreported >= self._report_at or self._unreported_bytes >= self._report_at_bytes:
-            self._resize_window()
-            self._runner.report_live_read(self._unreported, self._unreported_bytes, self.window_bytes)
-            self._unreported = self._unreported_bytes = 0
+        self._unreported_bytes += size_bytes
+        is_due = self._unreported >= self._report_at or self._unreported_bytes >= self._report_at_bytes
+        if is_due and self._next_report is None:
+            # A small window is often sent in one turn of the event loop, and then needs only one report.
+            self._next_report = asyncio.get_running_loop().call_soon(self._report)
+
+    def _report(self) -> None:
+        self._resize_window()
+        self._runner.report_live_read(self._unreported, self._unreported_bytes, self.window_bytes)
+        self._unreported = self._unreported_bytes = 0
+        self._next_report = None
 
     def _start(self) -> None:
         budget = self._budget

@@ -85,8 +85,8 @@ async def over_websocket(served: Served):
         assert (down.error.name, down.error.definite) == ("Overloaded", True)
         raise Overloaded(down.error.text)
 
-    async with connected(served) as client:
-        receiving = asyncio.create_task(receive())
+    async with connected(served) as client, asyncio.TaskGroup() as group:
+        receiving = group.create_task(receive())
         yield read
         receiving.cancel()
 
@@ -116,7 +116,7 @@ def progress(served: Served) -> list[int]:
 
 async def until_stalled(served: Served) -> None:
     before = None
-    while before != (before := progress(served)):
+    while before != (before := await asyncio.to_thread(progress, served)):
         await asyncio.sleep(0.5)
 
 
@@ -167,7 +167,7 @@ async def test_full_share_refuses_only_new_live_streams(small: Served, protocol)
 async def test_thousand_paused_readers_fit_the_default_budget(served: Served, at_once: int) -> None:
     """If they open one after another, the early ones have time to fill large windows."""
     async with over_websocket(served) as read:
-        paused = [read(8 * KIB) for _ in range(1_000)]
+        paused = [read(16 * KIB) for _ in range(1_000)]
         for first in range(0, 1_000, at_once):
             assert await asyncio.gather(*map(anext, paused[first : first + at_once])) == [0] * at_once
         await until_stalled(served)
