@@ -5,28 +5,30 @@ from __future__ import annotations
 from tests.support.users_project import command
 
 TESTS = """
-import gc, time
-import pytest
-from fastapi import Depends, FastAPI
+import asyncio, gc, sys, weakref
+import httpx, pytest
+from fastapi import FastAPI
 from palm.testing import Simulation, explore
 from palm.testing.explorer.module_state import ModuleState
 
 app = FastAPI()
+sys.library_state = weakref.WeakKeyDictionary()
 
-def session():
-    yield
-
-@app.get("/", dependencies=[Depends(session)])
-def slow():
-    time.sleep(0.1)
+@app.get("/")
+async def slow():
+    for key in (asyncio.current_task(), asyncio.get_running_loop()):
+        sys.library_state[key] = [key]  # as anyio 4.12 does
+    await asyncio.sleep(10)
 
 @pytest.fixture
 def client(sim):
     return sim.serve_web(app).client()
 
-@explore(budget_s=0.01, faults=["kill"])
-def test_killed_in_a_thread_of_anyio(client):
-    client.get("/")
+@explore(budget_s=0.01, faults=["delay"])
+def test_killed_in_a_request(sim, client):
+    sim.at(sim.now + 5, lambda: sim.crash("web[0]"))
+    with pytest.raises(httpx.ReadError):
+        client.get("/")
 
 def test_nothing_is_left():
     gc.collect()
@@ -38,3 +40,16 @@ def test_an_explored_test_leaves_no_simulation_behind(tmp_path):
     (tmp_path / "test_app.py").write_text(TESTS)
     ended = command(tmp_path, "pytest")
     assert ended.returncode == 0 and "2 passed" in ended.stdout, ended.stdout + ended.stderr
+
+
+def test_a_request_does_no_work_for_the_processes_that_have_ended(sim):
+    def app(environ, start_response):
+        start_response("200 OK", [])
+        return [b""]
+
+    client = sim.serve_web(app).client()
+    for _ in range(3):
+        sim.restart("web[0]")
+        sim.run(5)
+        client.get("/")
+    assert [process.alive for _, process in sim.web_state._inherited] == [True]

@@ -173,7 +173,7 @@ def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
 
 
 def _own_parts(value: Any) -> Iterator[Part]:
-    kind = type(value)
+    kind: Any = type(value)
     if issubclass(kind, dict):
         mapping = OrderedDict if issubclass(kind, OrderedDict) else dict
         views = mapping.keys(value), mapping.values(value)

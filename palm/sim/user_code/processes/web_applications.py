@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import compress, count
 from operator import is_not
 from types import FunctionType
@@ -77,6 +77,7 @@ class ApplicationState(ProcessGlobals):
         for state in (self._modules, self):
             if process in state._saved:
                 self._inherited[state, process] = list(state._saved[None])
+        running.at_end(partial(self._forget, process))
         if running.state.caches is not None:
             running.state.caches.update({cache: cache for cache in self._shared_caches})
 
@@ -89,6 +90,11 @@ class ApplicationState(ProcessGlobals):
                 for index in compress(count(), map(is_not, inherited, current)):
                     own[index] = merged(state.parts[index], own[index], inherited[index], current[index])
                 inherited[:] = current[: len(own)]
+
+    def _forget(self, process: object) -> None:
+        """Pass no more changes to a process that has ended, or each restart would make the requests slower."""
+        for state in (self._modules, self):
+            self._inherited.pop((state, process), None)
 
     def _separate_everything(self, app: object) -> None:
         self._unsearched = [app]
