@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import textwrap
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Collection, Iterator
@@ -18,12 +17,10 @@ from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.calls import ONE_INSTANCE, Call
 from palm.testing.checker.checker import Finding, Report
+from palm.testing.checker.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
 from palm.testing.checker.saved.choice import Choice
 
-MAX_SHOWN_FACTS = 6
 MAX_SHOWN_NOTES = 6
-MAX_FACT_CHARACTERS = 200
-WIDTH = 116
 LONG_CHECK_S = 600
 """The estimated CPU time above which the report advises checking fewer functions."""
 
@@ -85,18 +82,17 @@ class Presentation:
         lines += self._describe_saved_calls()
         if report.runs_left:
             lines.append(
-                f"About {_count(report.runs_left, 'required run')} did not fit. "
+                f"About {counted(report.runs_left, 'required run')} did not fit. "
                 f"Try --budget {report.budget_needed_s}, or --only-required without a limit."
             )
         if report.budget_needed_s > LONG_CHECK_S and len(report.checked) + len(report.not_checked) > 1:
             lines.append("To save time, check one function at a time with --only FUNCTION.")
         if report.checked and not report.errors:
             lines.append(_BOUND)
-        counts = [_count(len(report.errors), "error"), _count(len(self.questions), "question")]
-        counts += [f"{len(self._accepted)} accepted"] if self._accepted else []
-        total = _count(len(report.checked) + len(report.not_checked), "function")
+        counts = describe_counts(len(report.errors), len(self.questions), len(self._accepted))
+        total = counted(len(report.checked) + len(report.not_checked), "function")
         ending = "" if report.is_complete else " A larger budget would try more."
-        return "\n".join([*lines, f"{', '.join(counts)}. Checked {len(report.checked)} of {total}.{ending}"])
+        return "\n".join([*lines, f"{counts}. Checked {len(report.checked)} of {total}.{ending}"])
 
     def finding_as_text(self, finding: Finding, *, shows_steps: bool = False) -> str:
         return "\n".join([title_of(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""])
@@ -162,7 +158,7 @@ class Presentation:
     def _describe_saved_calls(self) -> Iterator[str]:
         if self._choice is not None:
             calls, total = self._choice
-            yield f"Chose {len(calls)} of {_count(total, 'saved call')} in {self._args.examples}."
+            yield f"Chose {len(calls)} of {counted(total, 'saved call')} in {self._args.examples}."
         if failures := self._report.saved_failures:
             yield f"  {len(failures)} of them failed here but not in the tests, for example: {failures[0]}"
             yield "  Create the tests' rows and fakes with --setup."
@@ -214,10 +210,9 @@ class Presentation:
         if shows_steps:
             explanation = finding.explanation.as_text().splitlines()
         else:
-            explanation = [line for text in finding.explanation.summary for line in textwrap.wrap(text, WIDTH)]
+            explanation = wrapped(finding.explanation.summary)
         lines = [*_calls(finding), *_difference(finding), *explanation, f"replay: {self._replay_command(finding)}"]
-        condition = "intended" if finding.verdict.is_error else "harmless"
-        return [*lines, f"If this is {condition}, add: --accept {shlex.quote(finding.id)}"]
+        return [*lines, advise_accepting("--accept", finding.id, is_error=finding.verdict.is_error)]
 
     def _as_json(self, finding: Finding) -> dict[str, Any]:
         verdict, involved = finding.verdict, finding.explanation.involved or finding.verdict.trial.executions
@@ -272,13 +267,5 @@ def _calls(finding: Finding) -> list[str]:
 
 
 def _difference(finding: Finding) -> list[str]:
-    verdict, lines = finding.verdict, []
-    for label, facts in zip(("missing:", "extra:  "), verdict.difference, strict=True):
-        texts = sorted(map(str, facts.elements()))
-        lines += [f"  {label} {text:.{MAX_FACT_CHARACTERS}}" for text in texts[:MAX_SHOWN_FACTS]]
-        lines += [f"  ... and {len(texts) - MAX_SHOWN_FACTS} more"] * (len(texts) > MAX_SHOWN_FACTS)
-    return [verdict.detail] * bool(verdict.detail) + ["Compared with the nearest serial outcome:"] * bool(lines) + lines
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    verdict = finding.verdict
+    return [verdict.detail] * bool(verdict.detail) + describe_difference(verdict.difference)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import _posixsubprocess
 import os
-import re
 import sqlite3
 import sys
 import tempfile
@@ -29,38 +28,11 @@ from palm.sim.services.postgres import backend, server
 from palm.sim.services.postgres.start import served_addresses
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import reads, sqlite
-from palm.sim.user_code.filesystem.files import path_in_folder
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file, short_name
-from palm.testing.checker import run_files
+from palm.testing.checker import audit_events, run_files
 from palm.testing.simulate import Simulation
 
-_NETWORK_EVENTS = {
-    **{f"socket.{name}": 1 for name in ("bind", "connect", "sendto", "sendmsg")},
-    **{f"socket.{name}": 0 for name in ("getaddrinfo", "gethostbyname", "gethostbyaddr", "getnameinfo")},
-}
-"""For each event, the position of the address."""
-_OS_PROCESS_CALLS = "system", "exec", "fork", "forkpty", "posix_spawn", "spawn", "kill", "killpg"
-_PROCESS_EVENTS = {"subprocess.Popen", *(f"os.{name}" for name in _OS_PROCESS_CALLS)}
-_FILE_EVENTS: dict[str, tuple[tuple[int, int | None], ...]] = {
-    "open": ((0, None),),
-    "os.chmod": ((0, 2),),
-    "os.chown": ((0, 3),),
-    "os.link": ((0, 2), (1, 3)),
-    "os.mkdir": ((0, 2),),
-    "os.remove": ((0, 1),),
-    "os.removexattr": ((0, None),),
-    "os.rename": ((0, 2), (1, 3)),
-    "os.rmdir": ((0, 1),),
-    "os.setxattr": ((0, None),),
-    "os.symlink": ((1, 2),),
-    "os.truncate": ((0, None),),
-    "os.utime": ((0, 3),),
-}
-"""For each event, the positions of the paths that it changes, and of their `dir_fd`."""
-_EVENTS = frozenset({*_NETWORK_EVENTS, *_PROCESS_EVENTS, *_FILE_EVENTS, "sqlite3.connect"})
-_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_HARMLESS_PATH = re.compile(r"/dev/(null|tty|stdout|stderr)$|.*/__pycache__(/|$)")
 _BYTECODE_WRITER = SourceFileLoader.set_data.__code__
 _CONNECT_LATER = "connect in the constructor, `on_start` or a function, where the service is simulated"
 
@@ -123,29 +95,23 @@ class Guard:
             self._is_setting_up = False
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _EVENTS or (event == "open" and not arguments[2] & _WRITE_FLAGS):
+        if event not in audit_events.EVENTS:
             return
-        if event in _NETWORK_EVENTS:
-            address = arguments[_NETWORK_EVENTS[event]]
+        if event in audit_events.NETWORK_EVENTS:
+            address = arguments[audit_events.NETWORK_EVENTS[event]]
             if event == "socket.connect" and self._is_setting_up and address in served_addresses:
                 return
             self._refuse_unless_own(f"use a real socket for {address!r}: {_CONNECT_LATER}")
-        elif event in _PROCESS_EVENTS:
-            if event != "os.kill" or (arguments[0] != os.getpid() and arguments[1]):
-                self._refuse_unless_own("start or signal a process")
+        elif audit_events.affects_other_process(event, arguments):
+            self._refuse_unless_own("start or signal a process")
         elif event == "sqlite3.connect":
             self.check_path(sqlite.path_of(arguments[0], is_uri=True) or self.folder)
-        elif event != "os.mkdir" or not os.path.isdir(arguments[0]):
-            for position, folder_position in _FILE_EVENTS[event]:
-                path, folder = arguments[position], None if folder_position is None else arguments[folder_position]
-                if not isinstance(path, int):
-                    path = os.fsdecode(path) if folder in (None, -1) else path_in_folder(folder, path)
-                    self.check_path(path, follows_link=event not in ("os.remove", "os.rename"))
+        for path in audit_events.changed_paths(event, arguments):
+            self.check_path(path, follows_link=audit_events.follows_links(event))
 
     def check_path(self, path: str | Path, *, follows_link: bool = True) -> None:
-        parent, name = os.path.split(path)
-        real = os.path.realpath(path) if follows_link else os.path.join(os.path.realpath(parent), name)
-        if not self.files.contains(real) and not _HARMLESS_PATH.match(os.path.abspath(path)):
+        real = audit_events.real_path(path, follows_link=follows_link)
+        if not self.files.contains(real) and not audit_events.is_harmless(path):
             self._refuse_unless_own(f"write to {path}, outside the run's folder: use a relative path")
 
     def _refuse_unless_own(self, action: str) -> None:
