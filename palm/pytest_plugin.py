@@ -23,6 +23,8 @@ from typing import TYPE_CHECKING, Any, Callable, Generator, Iterable, Iterator
 
 import pytest
 
+from palm.suite_check_options import add_suite_check_options
+
 if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result
     from palm.scenario.scenario import Scenario
@@ -73,12 +75,35 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         "--palm-save-calls", metavar="FILE", help="save the calls of passing simulator tests, for palm check --examples"
     )
     group.addoption("--palm-save-headers", action="store_true", help="save those calls' headers, including any tokens")
+    group.addoption(
+        "--palm-check", action="store_true", help="replay the tests' writing requests, to find races and lost writes"
+    )
+    add_suite_check_options(group.addoption)
     parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
+    # A conftest or a settings module may connect to a database, so the hooks must be in place before its import.
+    if early_config.known_args_namespace.palm_check:
+        _start_suite_check(early_config)
+    return (yield)
+
+
+def _start_suite_check(config: pytest.Config) -> None:
+    from palm.testing.suite_check.pytest_check import PytestCheck
+
+    if not config.pluginmanager.has_plugin(PytestCheck.NAME):
+        config.pluginmanager.register(PytestCheck(), PytestCheck.NAME)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # While a test runs, pytest captures these descriptors, and keeps the real files open under other numbers.
     OUTPUT_PATHS.update(os.path.realpath(f"/proc/self/fd/{descriptor}") for descriptor in (1, 2))
+    if config.getoption("--palm-check"):
+        _start_suite_check(config)  # in a worker of pytest-xdist, or if a conftest has loaded this plugin
+    elif any(map(config.getoption, ("--palm-check-budget", "--palm-steps", "--palm-accept"))):
+        raise pytest.UsageError("--palm-check-budget, --palm-steps and --palm-accept need --palm-check")
     saves_headers = config.getoption("--palm-save-headers")
     if file := config.getoption("--palm-save-calls"):
         from palm.testing.checker.saved.saving import CallSaver

@@ -61,7 +61,7 @@ class SimClock:
         return self._local + elapsed + elapsed * self._ppm // _MILLION
 
     def wall(self) -> int:
-        return EPOCH_NS + self._kernel.now + self.wall_offset
+        return EPOCH_NS + self._kernel.now + self._kernel.wall_offset + self.wall_offset
 
     def leave_out(self, duration: int) -> None:
         """Make `now` ignore that the simulation has just jumped ahead by `duration` ns."""

@@ -280,6 +280,10 @@ class Kernel:
         """The current simulated time (ns). The time is an attribute and not a property because it is read several times
         per event.
         """
+        self.wall_offset = 0
+        """How far the wall clocks of all processes and of PostgreSQL are set ahead (ns). A replay of a real request
+        sets it, because the request's tokens are valid only around the time at which they were made.
+        """
         self.trace = Trace(self, trace)
         self.events = 0
         """The number of callbacks and simpy events that have run."""

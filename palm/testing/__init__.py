@@ -59,4 +59,6 @@ _HYPOTHESIS_EXPORTS = {
 def __getattr__(name: str) -> Any:  # imports the names that need Hypothesis on first use
     if name in _HYPOTHESIS_EXPORTS:
         return getattr(import_module(f"{__name__}.{_HYPOTHESIS_EXPORTS[name]}"), name)
+    if name == "DjangoCheckRunner":  # which needs Django and its settings, and so is not in `__all__`
+        return import_module(f"{__name__}.suite_check.django_runner").DjangoCheckRunner
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -108,11 +108,16 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
     return Explanation(timeline, [*lead, *fault_sentences, *sentences], involved, race)
 
 
-def race_sentences(executions: Sequence[Execution]) -> list[str]:
-    """Describe a deadlock among web requests, if there was one, and then the most plausible races."""
+def race_sentences(executions: Sequence[Execution], races: list[Race] | None = None) -> list[str]:
+    """Describe a deadlock among web requests, if there was one, and then `races` or else the most plausible ones."""
     steps = sorted((step for call in executions for step in call.steps), key=lambda step: step.index)
-    races = plausible_races(executions[:MAX_COMPARED_EXECUTIONS])
+    races = plausible_races(executions[:MAX_COMPARED_EXECUTIONS]) if races is None else races
     return [sentence for sentence, _ in (*_deadlock(steps), *_describe_races(races))]
+
+
+def all_steps(timeline: Timeline) -> list[str]:
+    """Return the lines of a table of the timeline's steps, however long."""
+    return _table([step for step in timeline.steps if _is_shown(step)], max_rows=len(timeline.steps))
 
 
 def location(source: SourceLine | None) -> str:
@@ -207,11 +212,19 @@ def _describe_races(races: list[Race]) -> list[Fact]:
     return facts[:1] + [(f"Another possible race: {text}", calls) for text, calls in facts[1:]]
 
 
+def cite_race(race: Race) -> tuple[str, str]:
+    """Cite a race's read and its write. If one helper performs both, cite the lines that have called it."""
+    if (apart := race.lines_apart()) is None:
+        return cite(race.read), cite(race.write)
+    read, write = (f"{location(line)} (`{_code_at(line)}`)" for line in apart)
+    return read, write
+
+
 def _describe_race(race: Race) -> Fact:
-    steps = f"read at {cite(race.read)} and wrote at {cite(race.write)}"
-    if apart := race.lines_apart():
-        read, write = (f"{location(line)} (`{_code_at(line)}`)" for line in apart)
-        steps = f"read at {read} and wrote at {write}, both through {cite(race.read)}"
+    read, write = cite_race(race)
+    steps = f"read at {read} and wrote at {write}"
+    if race.lines_apart():
+        steps += f", both through {cite(race.read)}"
     if (view := _view_name(race.write) or _view_name(race.read)) and f"`{view}." not in steps:
         steps += f", in the view `{view}`"
     rival = race.lines()[2]
@@ -427,13 +440,13 @@ def _is_shown(step: Step) -> bool:
     return step.kind != SEND and step.outcome != STORE_NOT_READY
 
 
-def _table(steps: list[Step]) -> list[str]:
+def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS) -> list[str]:
     if not steps:
         return []
     runs = [list(same) for _, same in groupby(steps, lambda step: (step.execution, _row(step)[1:]))]
     fault = next((index for index, same in enumerate(runs) if same[0].is_fault), len(runs))
-    first = max(0, min(fault - MAX_TEXT_ROWS // 2, len(runs) - MAX_TEXT_ROWS))
-    shown = runs[first : first + MAX_TEXT_ROWS]
+    first = max(0, min(fault - max_rows // 2, len(runs) - max_rows))
+    shown = runs[first : first + max_rows]
     rows = [("time", "instance", "message", "source", "step"), *(_row(same[0], len(same)) for same in shown)]
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     lines = ["  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows]

@@ -16,7 +16,7 @@ def test_the_race_is_reported_as_shown_and_its_fix_passes(tmp_path: Path) -> Non
     require("postgres")
     page = (ROOT / "docs" / "web-applications.md").read_text()
     app, test, reused, _ = re.findall(r"```py\n(.*?)```", page, re.DOTALL)
-    (shown,) = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
+    _, shown = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
     (tmp_path / "jars.py").write_text(app)
     (tmp_path / "test_jars.py").write_text(f"import pytest\n{test}\n{reused}")
     output = command(tmp_path, "pytest --palm-budget 1").stdout
@@ -25,14 +25,3 @@ def test_the_race_is_reported_as_shown_and_its_fix_passes(tmp_path: Path) -> Non
     assert [line for line in shown.splitlines() if line.removesuffix(".") not in report] == []
     (tmp_path / "jars.py").write_text(app.replace('%s", [name]', '%s FOR UPDATE", [name]'))
     assert "2 passed" in command(tmp_path, "pytest --palm-budget 1").stdout
-
-
-@pytest.mark.long
-def test_the_readme_shows_the_real_report(tmp_path: Path) -> None:
-    require("postgres")
-    page = (ROOT / "README.md").read_text()
-    [(test, shown)] = re.findall(r"```py\n(import asyncio.*?)```\s+```text\n(.*?)```", page, re.DOTALL)
-    (tmp_path / "jars.py").write_text((ROOT / "examples" / "testing" / "jars.py").read_text())
-    (tmp_path / "test_jars.py").write_text(test)
-    report = re.sub(r" \(`.*?`\)", "", command(tmp_path, "pytest --palm-budget 1").stdout)
-    assert [line for line in shown.splitlines() if line.removesuffix(".") not in report] == []

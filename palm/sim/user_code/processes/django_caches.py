@@ -11,6 +11,9 @@ from palm.sim.user_code.patching.patches import Patches
 
 MODULE = "django.core.cache.backends.locmem"
 
+are_inherited = False
+"""Whether a process starts with the entries from before the simulation, as the replay of a test's request needs."""
+
 
 def separate_caches(backend: type, patches: Patches) -> None:
     """Patch `LocMemCache`, whose instances all keep their entries in the same global dicts.
@@ -22,7 +25,9 @@ def separate_caches(backend: type, patches: Patches) -> None:
     def own_table(name: str, cache: object) -> Any:
         process, shared = current_process(), vars(cache)[name]
         own = tables[process if process is not None and process.state.is_server else None]
-        return own.setdefault(id(shared), type(shared)())
+        if id(shared) not in own:
+            own[id(shared)] = shared.copy() if are_inherited else type(shared)()
+        return own[id(shared)]
 
     def remember(name: str, cache: object, shared: object) -> None:
         vars(cache)[name] = shared

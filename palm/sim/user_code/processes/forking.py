@@ -124,6 +124,11 @@ def _empty_cache(original: Any) -> Any:
     return lru_cache(**original.cache_parameters())(original.__wrapped__)
 
 
+def copy_for_each_process(kind: type[sqlite3.Connection]) -> None:
+    """Treat a subclass of SQLite's connection as the class itself."""
+    _COPIED.add(kind)
+
+
 def is_copied(value: object) -> bool:
     """Whether each process needs a copy of a value."""
     return type(value) in _COPIED or type(value).__module__ == "cimpl" or _is_small_array(value)

@@ -1,0 +1,1 @@
+"""Copies of a test's database, which replays restore and compare."""

@@ -1,0 +1,168 @@
+"""Copies a test's PostgreSQL database through the application's connection, into the simulator's own server."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Generator
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from palm.errors import HarnessError
+from palm.sim.services.postgres.server import NAME
+from palm.sim.services.postgres.sql import rewrite
+from palm.testing.checker.inspector import Inspector
+from palm.testing.suite_check.databases import postgres_catalog
+from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Table, subtract
+from palm.testing.suite_check.results import NotChecked
+
+if TYPE_CHECKING:
+    from palm.testing.simulate import Simulation
+
+_Queries = Generator[str, str, "PostgresCopy"]
+"""Yields queries and receives their values, so that blocking and async drivers share the code."""
+
+
+class _TableDefinition(msgspec.Struct):
+    name: str
+    columns: str | None
+    key: tuple[str, ...]
+    references: dict[str, str]
+
+
+class _Schema(msgspec.Struct):
+    search_path: str | None
+    definitions: list[str]
+    tables: list[_TableDefinition]
+    sequences: list[str]
+
+
+class PostgresReader:
+    """Takes copies. It keeps the latest schema, which takes much longer to read than a test's rows."""
+
+    def __init__(self) -> None:
+        self._schema: tuple[str, _Schema] | None = None
+
+    def copy(self, query: Callable[[str], str], *, is_in_transaction: bool) -> PostgresCopy:
+        """Copy the database with `query`, which returns a statement's value. Raises NotChecked if it is too large."""
+        queries = self._in_savepoint() if is_in_transaction else self._read()
+        try:
+            sql = next(queries)
+            while True:
+                try:
+                    value = query(sql)
+                except Exception as error:  # the generator rolls back, and raises it again
+                    sql = queries.throw(error)
+                else:
+                    sql = queries.send(value)
+        except StopIteration as stop:
+            copy: PostgresCopy = stop.value
+            return copy
+
+    async def acopy(self, query: Callable[[str], Awaitable[str]], *, is_in_transaction: bool) -> PostgresCopy:
+        """The async form of `copy`."""
+        queries = self._in_savepoint() if is_in_transaction else self._read()
+        try:
+            sql = next(queries)
+            while True:
+                try:
+                    value = await query(sql)
+                except Exception as error:  # as above
+                    sql = queries.throw(error)
+                else:
+                    sql = queries.send(value)
+        except StopIteration as stop:
+            copy: PostgresCopy = stop.value
+            return copy
+
+    def _in_savepoint(self) -> _Queries:
+        """Keep a failed query from aborting the test's transaction. The rollback also releases the queries' locks."""
+        yield "SAVEPOINT palm_copy"
+        try:
+            # Another connection of the test may hold a lock that it releases only after this request.
+            yield "SET LOCAL lock_timeout = '1s'"
+            return (yield from self._read())
+        finally:
+            yield "ROLLBACK TO SAVEPOINT palm_copy"
+            yield "RELEASE SAVEPOINT palm_copy"
+
+    def _read(self) -> _Queries:
+        size_bytes, version = json.loads((yield postgres_catalog.STATE))
+        if size_bytes > MAX_DATABASE_BYTES:
+            raise NotChecked(TOO_LARGE)
+        if self._schema is None or self._schema[0] != version:
+            self._schema = version, msgspec.json.decode((yield postgres_catalog.SCHEMA), type=_Schema)
+        schema = self._schema[1]
+        # Unlike JSON, the text of a row keeps every value of every type.
+        values = [f"(SELECT array_agg(palm_row.*)::text FROM ONLY {table.name} palm_row)" for table in schema.tables]
+        values += [f"(SELECT last_value || ', ' || is_called FROM {name})" for name in schema.sequences]
+        return PostgresCopy(schema, (yield f"SELECT to_json(ARRAY[{', '.join(values)}]::text[])::text"))
+
+
+class PostgresCopy:
+    """Implements `DatabaseCopy`."""
+
+    def __init__(self, schema: _Schema, contents: str) -> None:
+        self._schema = schema
+        self._contents = contents
+        self.tables: dict[str, Table] = {}
+        self._rows: dict[str, list[str]] = {}
+
+    def open(self, sim: Simulation) -> None:
+        self.tables = {table.name: Table(table.key, table.references) for table in self._schema.tables}
+        sim.postgres()
+        self._query = Inspector(sim).query_postgres
+        search_path = self._schema.search_path or "public"
+        self._query(f"ALTER DATABASE {NAME} SET search_path = {search_path}; SET search_path = {search_path}")
+        self._create_schema()
+        self._query("SET session_replication_role = replica")  # which switches off triggers and foreign keys
+        self._restore_script = self._script_for_rows()
+        self.restore()
+        self._rows = self._read()
+
+    def restore(self) -> None:
+        self._query(self._restore_script)
+
+    def changes(self) -> dict[str, Changes]:
+        changes = {}
+        for name, rows in self._read().items():
+            differences = subtract(rows, self._rows[name]), subtract(self._rows[name], rows)
+            added, removed = (list(map(json.loads, of)) for of in differences)
+            if added or removed:
+                changes[name] = Changes(added, removed)
+        return changes
+
+    def _create_schema(self) -> None:
+        """Run the definitions. One that fails may depend on a later one, so it is tried again after the others."""
+        self._query("SET check_function_bodies = off")
+        pending = self._schema.definitions
+        while pending:
+            errors = {}
+            for definition in pending:
+                try:
+                    self._query(rewrite(definition.encode()).decode())  # so that defaults read the simulated clock
+                except HarnessError as error:
+                    errors[definition] = error
+            if len(errors) == len(pending):
+                raise NotChecked(f"its schema cannot be copied: {errors[pending[0]]}")
+            pending = list(errors)
+
+    def _script_for_rows(self) -> str:
+        tables, contents = self._schema.tables, json.loads(self._contents)
+        script = [f"DELETE FROM ONLY {table.name}" for table in tables]
+        for table, rows in zip(tables, contents, strict=False):
+            if rows is not None:
+                source = f"unnest({_literal(rows)}::{table.name}[])"
+                script.append(f"INSERT INTO {table.name} ({table.columns}) SELECT {table.columns} FROM {source}")
+        for name, position in zip(self._schema.sequences, contents[len(tables) :], strict=True):
+            script.append(f"SELECT setval({_literal(name)}, {position})")
+        return ";".join(script)
+
+    def _read(self) -> dict[str, list[str]]:
+        values = [f"to_json(ARRAY(SELECT to_json(palm_row.*)::text FROM ONLY {name} palm_row))" for name in self.tables]
+        [rows] = self._query(f"SELECT to_json(ARRAY[{', '.join(values)}]::json[])")
+        return dict(zip(self.tables, json.loads(rows), strict=True))
+
+
+def _literal(text: str) -> str:
+    return "'{}'".format(text.replace("'", "''"))

@@ -1,0 +1,118 @@
+"""`SqliteCopy`: a test's SQLite database. In a replay it is always a file, which two processes can open."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from palm.sim.user_code.filesystem.sqlite import path_of
+from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Table, subtract
+from palm.testing.suite_check.results import NotChecked
+
+if TYPE_CHECKING:
+    from palm.testing.simulate import Simulation
+
+_TABLES = "SELECT name, sql FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
+
+
+def name_of(database: Any, is_uri: bool) -> str:
+    """Return a text that is equal for the arguments of `connect` that mean one database.
+
+    All private databases in memory have one name, because an application expects the same tables in each.
+    """
+    if path := path_of(database, is_uri):
+        return path
+    name = os.fsdecode(database)
+    shared_name = urlsplit(name).path if is_uri and "mode=memory" in name else ""
+    return f"memory:{shared_name}"
+
+
+class SqliteCopy:
+    """Implements `DatabaseCopy`.
+
+    Attributes:
+        name: The `name_of` the original.
+        path: The file that replays use in its place, once the copy has been opened.
+    """
+
+    def __init__(self, name: str, data: bytes) -> None:
+        self.name = name
+        self.path = Path()
+        self.tables: dict[str, Table] = {}
+        self._data = data
+        self._columns: dict[str, list[str]] = {}
+        self._rows: dict[str, list[tuple[Any, ...]]] = {}
+
+    @classmethod
+    def of(cls, connection: sqlite3.Connection, name: str) -> SqliteCopy:
+        """Copy the database as `connection` sees it. Raises NotChecked if it is too large."""
+        cursor = sqlite3.Cursor(connection)
+        [(size,)] = cursor.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchall()
+        if size > MAX_DATABASE_BYTES:
+            raise NotChecked(TOO_LARGE)
+        return cls(name, sqlite3.Connection.serialize(connection))
+
+    def open(self, sim: Simulation) -> None:
+        self.path, self._original = sim.folder / "replay.sqlite", sim.folder / "original.sqlite"
+        for path in (self.path, self._original):
+            path.write_bytes(self._data)
+        with closing(_connect(self._original)) as database:
+            definitions = dict(database.execute(_TABLES))
+            virtual = tuple(f"{name}_" for name, sql in definitions.items() if sql.upper().startswith("CREATE VIRTUAL"))
+            for name in definitions:
+                # The layout of a full-text index depends on the order of its writes.
+                if not f"{name}_".startswith(virtual):
+                    self._add_table(database, name)
+            self._rows = self._read(database)
+
+    def restore(self) -> None:
+        # In place, because a lifespan may have opened the file already.
+        with closing(_connect(self._original)) as original, closing(_connect(self.path)) as database:
+            database.execute("PRAGMA synchronous = OFF")
+            original.backup(database, progress=_refuse_to_wait)
+
+    def changes(self) -> dict[str, Changes]:
+        with closing(_connect(self.path)) as database:
+            latest = self._read(database)
+        changes = {}
+        for name, rows in latest.items():
+            if rows != self._rows[name]:
+                differences = subtract(rows, self._rows[name]), subtract(self._rows[name], rows)
+                added, removed = (
+                    [dict(zip(self._columns[name], row, strict=True)) for row in of] for of in differences
+                )
+                changes[name] = Changes(added, removed)
+        return changes
+
+    def _add_table(self, database: sqlite3.Connection, name: str) -> None:
+        columns = database.execute("SELECT name, pk FROM pragma_table_info(?)", [name]).fetchall()
+        references = dict(database.execute('SELECT "from", "table" FROM pragma_foreign_key_list(?)', [name]))
+        key = tuple(column for column, position in columns if position)
+        self._columns[name] = [column for column, _ in columns]
+        self.tables[name] = Table(key, references)
+
+    def _read(self, database: sqlite3.Connection) -> dict[str, list[tuple[Any, ...]]]:
+        return {
+            name: database.execute(f"SELECT {', '.join(map(_quoted, columns))} FROM {_quoted(name)}").fetchall()
+            for name, columns in self._columns.items()
+        }
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    """Open a file without the simulator's and the recorder's hooks."""
+    database = sqlite3.Connection(path, timeout=0)
+    database.text_factory = lambda data: data.decode(errors="backslashreplace")
+    return database
+
+
+def _quoted(name: str) -> str:
+    return '"{}"'.format(name.replace('"', '""'))
+
+
+def _refuse_to_wait(status: int, remaining: int, total: int) -> None:
+    if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        raise NotChecked("the application keeps its database locked after it has started")

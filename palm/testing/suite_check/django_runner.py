@@ -1,0 +1,79 @@
+"""The check for `manage.py test`: `python manage.py test --testrunner palm.testing.DjangoCheckRunner`.
+
+The class extends the project's own `TEST_RUNNER`, so importing this module needs Django's settings.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import tempfile
+import unittest
+from argparse import ArgumentParser
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.core.management import CommandError
+from django.test.runner import DiscoverRunner
+from django.test.utils import get_runner
+
+from palm.errors import BadRequest
+from palm.sim.user_code.patching.patches import patched
+from palm.suite_check_options import add_suite_check_options
+from palm.testing.suite_check.ledger import Ledger
+from palm.testing.suite_check.report import Report, load_accepted
+from palm.testing.suite_check.scheduler import Scheduler
+
+_NAME = "palm.testing.DjangoCheckRunner"
+_ProjectsRunner: Any = DiscoverRunner if settings.TEST_RUNNER == _NAME else get_runner(settings)
+
+
+class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is known only at run time
+    """A test runner for Django that does what `pytest --palm-check` does. It ignores `--parallel`."""
+
+    def __init__(
+        self,
+        *args: Any,
+        palm_check_budget: float | None = None,
+        palm_steps: bool = False,
+        palm_accept: list[str] | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(*args, **options | {"parallel": 0})
+        if palm_check_budget is not None and not palm_check_budget > 0:
+            raise CommandError(f"--palm-check-budget must be a positive number of seconds, not {palm_check_budget:g}")
+        try:
+            self._palm_accepted = load_accepted(Path.cwd(), palm_accept or [])
+        except BadRequest as error:
+            raise CommandError(str(error)) from error
+        self._palm_budget_s, self._palm_shows_steps = palm_check_budget, palm_steps
+
+    @classmethod
+    def add_arguments(cls, parser: ArgumentParser) -> None:
+        getattr(super(), "add_arguments", lambda parser: None)(parser)
+        add_suite_check_options(parser.add_argument)
+
+    def run_tests(self, *args: Any, **options: Any) -> int:
+        """Run the tests and the check. Returns the number of failed tests, plus one if the check has failed."""
+        scheduler, real_run = Scheduler(), unittest.TestCase.run
+
+        def run(test: unittest.TestCase, *args: Any, **options: Any) -> Any:
+            scheduler.begin_test(test.id())
+            result = real_run(test, *args, **options)
+            scheduler.end_test()
+            return result
+
+        with tempfile.TemporaryDirectory(prefix="palm-check-") as folder, patched(unittest.TestCase, "run", run):
+            ledger = Ledger(folder)
+            scheduler.start(ledger, self._palm_budget_s)
+            failures = super().run_tests(*args, **options)
+            report = Report(ledger.results(), self._palm_accepted)
+        sys.stdout.writelines(
+            f"{line}\n" for line in ["", *report.lines(_command_for, shows_steps=self._palm_shows_steps)]
+        )
+        return int(failures) + report.has_failed
+
+
+def _command_for(test: str) -> str:
+    return shlex.join(["python", sys.argv[0], "test", test, "--testrunner", _NAME])

@@ -1,0 +1,51 @@
+"""`Ledger`: the folder through which pytest's workers divide the requests among them, and collect their results."""
+
+from __future__ import annotations
+
+import os
+import posix  # a claim is made during a test, which may have mocked `os` or the file system
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+
+from palm.testing.suite_check.results import Result
+
+
+class Ledger:
+    """Has an empty file for each claim, and a file of results for each process."""
+
+    def __init__(self, folder: str) -> None:
+        self.folder = folder
+
+    def claim(self, group: str, name: str) -> bool:
+        """Return True if no process has claimed this name before."""
+        try:
+            posix.close(posix.open(self._path(group, name), os.O_CREAT | os.O_EXCL))
+        except FileExistsError:
+            return False
+        return True
+
+    def release(self, group: str, name: str) -> None:
+        posix.unlink(self._path(group, name))
+
+    def count_claims(self, group: str) -> int:
+        prefix = _digest(group)
+        return sum(name.startswith(prefix) for name in posix.listdir(self.folder))
+
+    def add(self, result: Result) -> None:
+        with open(f"{self.folder}/{os.getpid()}.jsonl", "ab") as file:
+            file.write(msgspec.json.encode(result) + b"\n")
+
+    def results(self) -> list[Result]:
+        files = sorted(Path(self.folder).glob("*.jsonl"))
+        # The last item is empty, or a line that another process is still writing.
+        lines = [line for file in files for line in file.read_bytes().split(b"\n")[:-1]]
+        return [msgspec.json.decode(line, type=Result) for line in lines]
+
+    def _path(self, group: str, name: str) -> str:
+        return f"{self.folder}/{_digest(group)}-{_digest(name)}"
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="replace")).hexdigest()[:20]

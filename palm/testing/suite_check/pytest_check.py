@@ -1,0 +1,78 @@
+"""The pytest plugin that `--palm-check` adds. Under pytest-xdist, the workers replay, and the controller reports."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import tempfile
+from collections.abc import Generator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from palm.errors import BadRequest
+from palm.testing.suite_check.ledger import Ledger
+from palm.testing.suite_check.report import Report, load_accepted
+from palm.testing.suite_check.scheduler import Scheduler
+
+_LEDGER_KEY = "palm_check_ledger"
+
+
+class PytestCheck:
+    """Creating this plugin installs the recorder's hooks."""
+
+    NAME = "palm-check"
+
+    def __init__(self) -> None:
+        self._scheduler = Scheduler()
+        self._report: Report | None = None
+
+    def pytest_configure(self, config: pytest.Config) -> None:
+        budget_s = config.getoption("--palm-check-budget")
+        if budget_s is not None and not budget_s > 0:
+            raise pytest.UsageError(f"--palm-check-budget must be a positive number of seconds, not {budget_s:g}")
+        if (worker_input := getattr(config, "workerinput", None)) is not None:
+            self._ledger = Ledger(worker_input[_LEDGER_KEY])
+        else:
+            try:
+                self._accepted = load_accepted(config.rootpath, config.getoption("--palm-accept"))
+            except BadRequest as error:
+                raise pytest.UsageError(str(error)) from error
+            self._ledger = Ledger(tempfile.mkdtemp(prefix="palm-check-"))
+            config.add_cleanup(partial(shutil.rmtree, self._ledger.folder, ignore_errors=True))
+        self._scheduler.start(self._ledger, budget_s)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node: Any) -> None:
+        node.workerinput[_LEDGER_KEY] = self._ledger.folder
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # outside pytest-timeout's limit for the test
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
+        # Relative to the working directory, so that the command in a report works there.
+        path, separator, name = item.nodeid.partition("::")
+        path = os.path.relpath(item.config.rootpath / path, item.config.invocation_params.dir)
+        self._scheduler.begin_test(f"{path}{separator}{name}")
+        result = yield
+        self._scheduler.end_test()
+        return result
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if hasattr(session.config, "workerinput") or session.config.getoption("--collect-only"):
+            return
+        self._report = Report(self._ledger.results(), self._accepted)
+        if self._report.has_failed and session.exitstatus == pytest.ExitCode.OK:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_unconfigure(self, config: pytest.Config) -> None:
+        """Print the report after pytest's own last line, which says "passed" even if the check fails the command."""
+        terminal: Any = config.pluginmanager.get_plugin("terminalreporter")
+        if self._report is not None and terminal is not None:
+            for line in ["", *self._report.lines(_command_for, shows_steps=config.getoption("--palm-steps"))]:
+                terminal.write_line(line)
+
+
+def _command_for(test: str) -> str:
+    return shlex.join(["pytest", test, "--palm-check"])

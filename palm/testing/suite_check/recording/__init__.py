@@ -1,0 +1,1 @@
+"""Watches the requests and the SQL of ordinary tests, without changing their results."""

@@ -1,0 +1,110 @@
+"""Attributes the statements that a test's process runs to the request that is in progress.
+
+Applications run SQL in other threads than their callers, often without the caller's context variables. So there is one
+current request for the whole process, and requests that overlap cannot be recorded.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from palm.sim.user_code.origin import current_origin
+from palm.sim.user_code.unsupported.real_io import RealIO
+from palm.testing.suite_check.recording.requests import Request, write_in
+from palm.testing.suite_check.results import NotChecked
+
+_OVERLAP = "the test sent several requests at once, so their writes cannot be told apart"
+_IS_INSIDE_REQUEST = ContextVar("palm.testing.is_inside_request", default=False)
+
+
+class Recorder:
+    """Records requests, and passes each to `on_begin` and `on_end`. An error of its own never reaches the test.
+
+    Attributes:
+        is_on: False in a child, where the hooks stay in place but must do nothing.
+        is_copying: Whether the running statements are the recorder's own.
+        preambles: The files and lines of inserts that are known to race in several endpoints, as those of a middleware
+            that creates a row on first use.
+    """
+
+    def __init__(self, on_begin: Callable[[Request], None], on_end: Callable[[Request], None]) -> None:
+        self.is_on = True
+        self.preambles: set[tuple[str, int]] = set()
+        self._on_begin, self._on_end = on_begin, on_end
+        self._open: list[Request] = []
+        self._wants_later_copy = False
+        self.is_copying = False
+        self._lock = threading.RLock()
+
+    @property
+    def is_outside_simulation(self) -> bool:
+        """False in a test that uses the simulator itself."""
+        return RealIO.active is None
+
+    @property
+    def can_record(self) -> bool:
+        """False inside another request, because a request that the application sends to itself is part of that one."""
+        return self.is_on and self.is_outside_simulation and not _IS_INSIDE_REQUEST.get()
+
+    @property
+    def current(self) -> Request | None:
+        return next(iter(self._open), None) if self.is_on and not self.is_copying else None
+
+    @contextmanager
+    def recording(self, request: Request) -> Iterator[None]:
+        """Make `request` the current one during the `with` block."""
+        with self._lock:
+            self._open.append(request)
+            if len(self._open) > 1:
+                for overlapping in self._open:
+                    overlapping.problem = _OVERLAP
+            else:
+                with self.guarded(request):
+                    self._on_begin(request)
+        _IS_INSIDE_REQUEST.set(True)
+        try:
+            yield
+        finally:
+            _IS_INSIDE_REQUEST.set(False)
+            with self._lock, self.guarded(request):
+                self._open.remove(request)
+                self._on_end(request)
+
+    def on_statement(self, sql: str, database: Hashable) -> Request | None:
+        """Note a statement that is about to run. Returns the current request if it needs a copy of the database now."""
+        request = self.current
+        if request is None or (write := write_in(sql)) is None:
+            return None
+        is_first = not request.writes
+        request.writes.append(write)
+        if is_first:
+            request.database = database
+            is_preamble = write.verb == "INSERT" and bool(self.preambles) and current_origin().source in self.preambles
+            self._wants_later_copy = is_preamble
+        elif database != request.database:
+            request.problem = request.problem or "it writes to two databases"
+        wants_copy = is_first or (self._wants_later_copy and len(request.writes) == 2)
+        return request if wants_copy and not request.problem else None
+
+    @contextmanager
+    def copying(self, request: Request) -> Iterator[None]:
+        """Hide the statements of the `with` block, which copies the database for `request`."""
+        self.is_copying = True
+        try:
+            with self.guarded(request):
+                yield
+        finally:
+            self.is_copying = False
+
+    @contextmanager
+    def guarded(self, request: Request) -> Iterator[None]:
+        """Turn an error of the `with` block into the reason why `request` is not checked."""
+        try:
+            yield
+        except NotChecked as error:
+            request.problem = str(error)
+        except Exception as error:  # the test must keep its result, whatever has gone wrong
+            request.problem = f"recording it failed: {type(error).__name__}: {str(error).partition(chr(10))[0]:.200}"

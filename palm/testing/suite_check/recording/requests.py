@@ -1,0 +1,94 @@
+"""`Request`: one request of a test, with all that is needed to send it again."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from palm.testing.suite_check.databases.rows import DatabaseCopy
+
+_COMMENTS = r"(?:\s+|--[^\n]*|/\*.*?\*/)*+"
+_WRITE = re.compile(
+    rf"""{_COMMENTS}
+    (?:WITH\b.*?(?<!FOR\ )(?<!KEY\ )\b)?
+    (INSERT|REPLACE|MERGE|UPDATE|DELETE|TRUNCATE|COPY(?=[^;]*\bSTDIN\b))\s+
+    (?:OR\s+\w+\s+)?(?:(?:INTO|FROM|TABLE|IGNORE|ONLY)\s+)*
+    (?:["`\[]?\w+["`\]]?\.)?["`\[]?(\w++)(?<!\bINTO)(?<!\bFROM)""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+_STRING = re.compile(r"'[^']*'")
+_ID_SEGMENT = re.compile(r"(?<=/)(?!v\d+\b)[^/]*\d[^/]*")
+
+
+class Write(NamedTuple):
+    """A statement that changes rows, such as `Write("UPDATE", "stock")`."""
+
+    verb: str
+    table: str
+
+    def __str__(self) -> str:
+        return f"{self.verb} {self.table}"
+
+
+def write_in(sql: str) -> Write | None:
+    """Return the first write in a statement or script, or None if it has none."""
+    return next(writes_in(sql), None)
+
+
+def writes_in(sql: str) -> Iterator[Write]:
+    statements = _STRING.sub("''", sql).split(";") if ";" in sql else [sql]
+    return (Write(match[1].upper(), match[2].lower()) for match in map(_WRITE.match, statements) if match)
+
+
+@dataclass(eq=False, slots=True)
+class Request:
+    """A request that a test's client has passed to an application.
+
+    Attributes:
+        app: The WSGI or ASGI application.
+        context: The WSGI environment, or the ASGI scope.
+        route: The pattern that the path has matched, such as `/stock/<item>/take`, or "" if that is unknown.
+        has_lifespan: Whether the test has run the application's lifespan.
+        database: A value that identifies the database of the writes.
+        copies: The database before the first write. If a middleware made that write, a copy from after it follows.
+        problem: Why the request cannot be replayed, or "".
+    """
+
+    method: str
+    path: str
+    app: Any
+    context: dict[str, Any]
+    is_asgi: bool
+    body: bytes = b""
+    route: str = ""
+    has_lifespan: bool = False
+    status: int = 500
+    writes: list[Write] = field(default_factory=list)
+    database: Hashable = None
+    copies: list[DatabaseCopy] = field(default_factory=list)
+    problem: str = ""
+
+    @property
+    def shape(self) -> str:
+        """The method and the path without its ids. Unlike the endpoint, this is known before the request has run."""
+        return f"{self.method} {_ID_SEGMENT.sub('<id>', self.path)}"
+
+    @property
+    def endpoint(self) -> str:
+        return f"{self.method} {self.route}" if self.route else self.shape
+
+    @property
+    def is_refused(self) -> bool:
+        return self.status >= 400
+
+    @property
+    def kind(self) -> str:
+        """A text that is equal for requests that probably take the same path through the application."""
+        writes = sorted(set(map(str, self.writes)))
+        return f"{self.endpoint} {'refused' if self.is_refused else 'accepted'} {writes}"
+
+    @property
+    def has_safe_method(self) -> bool:
+        return self.method in ("GET", "HEAD", "OPTIONS")

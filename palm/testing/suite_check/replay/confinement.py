@@ -1,0 +1,134 @@
+"""Keeps a forked child away from everything that belongs to the tests: their connections, files and services."""
+
+from __future__ import annotations
+
+import _posixsubprocess
+import asyncio
+import logging
+import os
+import posix
+import resource
+import signal
+import sqlite3
+import sys
+import tempfile
+import threading
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Any, NamedTuple, NoReturn
+
+from greenlet import greenlet
+
+from palm.sim.user_code.filesystem.sqlite import path_of
+from palm.sim.user_code.user_files import is_palm_file, raised_at
+from palm.testing.checker import audit_events
+from palm.testing.suite_check.results import NotChecked
+
+MAX_CPU_S = 600
+"""The CPU time after which the kernel ends a child, in case its parent has been killed and no longer watches it."""
+
+
+class FileChange(NamedTuple):
+    """Asks the parent to back up a file, or the source and target of a rename."""
+
+    paths: list[str]
+
+
+class NewRun(NamedTuple):
+    """Asks the parent to restore the files that have been backed up."""
+
+
+class Parent:
+    """A child's connection to its parent. Creating it cuts the child off from all other descriptors.
+
+    Attributes:
+        folder: The only folder whose files the child may change without a backup.
+        refusal: The first thing that the child was not allowed to do, even if the application caught the error.
+    """
+
+    def __init__(self, incoming: Connection, outgoing: Connection) -> None:
+        self._incoming, self._outgoing = incoming, outgoing
+        self._lock = threading.Lock()
+        self.folder = self.refusal = ""
+        _drop_descriptors(keep=(incoming.fileno(), outgoing.fileno()))
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGALRM, signal.SIGCHLD):
+            signal.signal(number, signal.SIG_DFL)
+        # At once, because a library's handler for forks may have started a thread that sends its telemetry.
+        sys.addaudithook(self._on_event)
+        _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")  # it has no audit event
+
+    def confined(self, folder: str, work: Callable[[], object]) -> object:
+        """Return the result of `work`, or else a NotChecked."""
+        self.folder, self.refusal = os.path.realpath(folder), ""
+        tempfile.tempdir = self.folder
+        with suppress(ValueError):  # the limit is lower already
+            resource.setrlimit(resource.RLIMIT_CPU, (MAX_CPU_S, MAX_CPU_S))
+        sys.settrace(None)  # coverage would measure for nobody
+        logging.disable(logging.CRITICAL)  # a handler may send mail
+        warnings.simplefilter("ignore")
+        asyncio._set_running_loop(None)
+        if (pycurl := sys.modules.get("pycurl")) is not None and isinstance(pycurl.Curl, type):
+            vars(pycurl)["Curl"] = lambda: self._refuse("use pycurl, whose sockets cannot be simulated")
+        try:
+            # On a stack of its own, the work sees neither the test's context variables nor its local ones.
+            return greenlet(work).switch()
+        except NotChecked as error:
+            return error
+        except BaseException as error:  # whatever the application does, only this request is not checked
+            return NotChecked(f"the replay failed with {type(error).__name__}{raised_at(error)}")
+
+    def begin_run(self) -> None:
+        """Undo the changes to files since the last call."""
+        self._ask(NewRun())
+
+    def _ask(self, message: object) -> None:
+        with self._lock:
+            self._outgoing.send(message)
+            self._incoming.recv()
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in audit_events.EVENTS:
+            return
+        if event in audit_events.NETWORK_EVENTS:
+            if not is_palm_file(sys._getframe(1).f_code.co_filename):  # it is the simulator's PostgreSQL
+                self._refuse("use a real socket")
+        elif audit_events.affects_other_process(event, arguments):
+            self._refuse("start or signal a process")
+        elif event == "sqlite3.connect" and self._is_outside(path_of(arguments[0], is_uri=True) or self.folder):
+            self._refuse("open an SQLite file without `sqlite3.connect`")
+        follows_link = audit_events.follows_links(event)
+        paths = audit_events.changed_paths(event, arguments)
+        paths = [audit_events.real_path(path, follows_link=follows_link) for path in paths if not _is_own(path)]
+        if any(map(self._is_outside, paths)):
+            if not self.folder:  # the parent is not listening yet
+                self._refuse("change a file")
+            self._ask(FileChange(paths))
+
+    def _is_outside(self, path: str) -> bool:
+        return not self.folder or not f"{path}/".startswith(f"{self.folder}/")
+
+    def _refuse(self, action: str) -> NoReturn:
+        self.refusal = self.refusal or f"a replay may not {action}"
+        raise PermissionError(f"a replay may not {action}")
+
+
+def deny_attach(action: int, name: str | None, *others: object) -> int:
+    """An SQLite authorizer that refuses `ATTACH` and `VACUUM INTO`, which open files from C."""
+    is_file = action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:")
+    return sqlite3.SQLITE_DENY if is_file else sqlite3.SQLITE_OK
+
+
+def _is_own(path: str) -> bool:
+    return audit_events.is_harmless(path) or "/palm-postgres-" in path
+
+
+def _drop_descriptors(keep: tuple[int, ...]) -> None:
+    """Point the inherited descriptors at the null device. Closed ones would be reused, and then be written to."""
+    null = posix.open(os.devnull, os.O_RDWR)
+    for descriptor in map(int, posix.listdir("/dev/fd")):
+        if descriptor not in (null, *keep):
+            with suppress(OSError):
+                posix.fstat(descriptor)  # the listing's own descriptor is closed by now
+                posix.dup2(null, descriptor)

@@ -1,0 +1,255 @@
+"""Sends recorded requests to two simulated processes: one after the other, overlapping, or with a kill.
+
+All runs share one simulation, because making one costs several times as much as a request. Before each, the processes
+are restarted, and the rows, the files and the wall clock are set back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import re
+from collections.abc import Callable, Coroutine, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from palm.errors import StartFailed
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.timeline.functions import error_types_of
+from palm.sim.timeline.model import MAX_STEPS, Execution, Step, Timeline
+from palm.sim.user_code.effects import SQL_KINDS, Delay, Effect, Fault, Kill, Phase
+from palm.sim.user_code.environment import outside_user_code
+from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.testing.checker.state import Fact
+from palm.testing.simulate import Simulation
+from palm.testing.suite_check.databases.rows import DatabaseCopy, facts_of
+from palm.testing.suite_check.recording.requests import Request, Write, writes_in
+from palm.testing.suite_check.replay import applications
+from palm.testing.suite_check.replay.stand_ins import StandIns
+from palm.testing.suite_check.results import NotChecked, ReplayDiffers
+
+GAP_S = 0.02
+"""The pause after a request, in which its background threads and tasks can finish."""
+MAX_REQUEST_S = 300
+"""The simulated time after which a request counts as hanging."""
+HUNG = 504
+"""The status that stands for a request without a response, as it would at a proxy."""
+
+_POLL_INTERVAL_S = 0.001
+_STATEMENT_START = re.compile(r"[A-Za-z_\"`.,* ]{0,60}")
+
+
+class Answer(NamedTuple):
+    """The status of a response, and the class of the exception behind it, if there was one."""
+
+    status: int
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Run:
+    """The outcome of sending some requests.
+
+    Attributes:
+        answers: The answer of each request, by its position.
+        facts: The changes to the database.
+        first_facts: The changes after the first request alone, unless the requests overlapped.
+        fault_step: The statement at which the first request was held or killed, if it got there.
+    """
+
+    timeline: Timeline
+    answers: dict[int, Answer] = field(default_factory=dict)
+    facts: list[Fact] = field(default_factory=list)
+    first_facts: list[Fact] = field(default_factory=list)
+    fault_step: Step | None = None
+
+    def statements(self, turn: int) -> list[Step]:
+        """Return the SQL of the request that was sent first (0) or second (1)."""
+        return [step for step in self.timeline.executions[turn].steps if step.kind in SQL_KINDS and step.description]
+
+
+def writes_of(step: Step) -> list[Write]:
+    return [write for sql, _ in step.statements for write in writes_in(sql)]
+
+
+def site_of(step: Step) -> Hashable:
+    """Return a key for a statement that is the same in every run. Its number is not, because the first fills caches."""
+    start = _STATEMENT_START.match(step.description)
+    return step.source, start and start[0]
+
+
+class Commits:
+    """Tells which of a request's statements make new writes durable. It must see them all, in order, once done."""
+
+    def __init__(self) -> None:
+        self._has_written = False
+
+    def is_commit(self, step: Step) -> bool:
+        has_failed = step.outcome.startswith(("raised", "error"))
+        if not step.is_in_transaction and not step.description.upper().startswith(("COMMIT", "END")):
+            self._has_written = False  # an earlier transaction has been rolled back
+        self._has_written |= bool(writes_of(step)) and not has_failed
+        if step.is_uncommitted or has_failed or not self._has_written:
+            return False
+        self._has_written = False
+        return not step.description.upper().startswith("ROLLBACK")
+
+
+class Runs:
+    """Replays two requests, at positions 0 and 1, which may be the same one twice.
+
+    Attributes:
+        runs_lifespan: Whether the processes of an ASGI application run its lifespan.
+    """
+
+    def __init__(
+        self,
+        sim: Simulation,
+        requests: Sequence[Request],
+        database: DatabaseCopy,
+        stand_ins: StandIns,
+        start_s: int,
+        on_new_run: Callable[[], None],
+    ) -> None:
+        self.runs_lifespan = requests[-1].has_lifespan
+        self._sim, self._requests, self._database, self._stand_ins = sim, requests, database, stand_ins
+        self._start_s, self._on_new_run = start_s, on_new_run
+        self._handled_errors: dict[Execution | None, str] = {}
+        applications.on_handled_errors(self._on_handled_error)
+        if requests[0].is_asgi:
+            app = applications.wrap_asgi(requests, stand_ins, lambda: self.runs_lifespan)
+        else:
+            app = applications.wrap_wsgi(requests, stand_ins)
+        for request in requests:
+            sim.web_state.add(request.app, ())
+        self._server = sim.serve_web(app, instances=2)
+        self._is_fresh = True
+
+    def serial(self, order: Sequence[int], *, late_s: float = 0.0) -> Run:
+        """Send the requests one after the other. `late_s` delays them, which reveals the values that hold a time."""
+
+        async def send(run: Run) -> None:
+            for turn, position in enumerate(order):
+                # A long gap could let a rate limit's window pass, which changes more than the times.
+                await asyncio.sleep(late_s if turn == 0 else late_s / 50)
+                await self._send(run, position)
+                if turn == 0:
+                    run.first_facts = self._read_facts()
+
+        return self._run(send, lambda run, step, phase: None)
+
+    def overlapped(self, order: Sequence[int], site: Hashable, hold_ns: int) -> Run:
+        """Hold the first request before its statement at `site`, and send the second meanwhile."""
+
+        def hold(run: Run, step: Step, phase: Phase) -> Fault | None:
+            return Delay(hold_ns) if phase == "before" and site_of(step) == site else None
+
+        async def send(run: Run) -> None:
+            first = asyncio.ensure_future(self._send(run, order[0]))
+            while run.fault_step is None and not first.done():
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            await asyncio.gather(first, self._send(run, order[1]))
+
+        return self._run(send, hold)
+
+    def killed(self, commit: int) -> Run:
+        """Kill the first request's process after that many commits, and then send the second."""
+        commits, seen = Commits(), list[Step]()
+
+        def kill(run: Run, step: Step, phase: Phase) -> Fault | None:
+            if phase == "after" and commits.is_commit(step):
+                seen.append(step)
+            return Kill() if len(seen) == commit else None
+
+        async def send(run: Run) -> None:
+            await self._send(run, 0)
+            run.first_facts = self._read_facts()
+            await self._send(run, 1)
+
+        return self._run(send, kill)
+
+    def _run(
+        self,
+        send: Callable[[Run], Coroutine[Any, Any, None]],
+        choose_fault: Callable[[Run, Step, Phase], Fault | None],
+    ) -> Run:
+        sim, timeline = self._sim, self._sim.timeline
+        self._reset()
+        timeline.steps, timeline.executions = [], []
+        run = Run(copy.copy(timeline))
+
+        def inject(step: Step, phase: Phase, effect: Effect) -> Fault | None:
+            is_first = timeline.executions[:1] == [step.execution]
+            if run.fault_step is not None or step.kind not in SQL_KINDS or not is_first:
+                return None
+            if (fault := choose_fault(run, step, phase)) is not None:
+                run.fault_step = step
+                event = "is killed" if isinstance(fault, Kill) else "waits while the other request runs"
+                timeline.note(f"`{step.instance}` {event}", instance=step.instance, is_fault=True)
+            return fault
+
+        timeline.injector = inject
+        sim.complete(send(run))
+        timeline.injector = None
+        if timeline.is_full:
+            raise NotChecked(f"two of its requests take more than {MAX_STEPS:,} steps")
+        timeline.steps, timeline.executions = [], []
+        run.facts = self._read_facts()
+        return run
+
+    def _reset(self) -> None:
+        sim = self._sim
+        names = [] if self._is_fresh else [instance.name for instance in self._server.instances]
+        self._is_fresh = False
+        for name in names:
+            sim.crash(name)
+        self._stand_ins.forget_processes()
+        for server in sim.services.redis.values():
+            server.execute(0, "FLUSHALL")
+        self._on_new_run()
+        if names:
+            sim.run(GAP_S)  # until the database has seen the connections close
+            self._database.restore()
+        for name in names:
+            sim.restart(name)
+        self._set_clock()
+        try:
+            self._client = self._server.async_client(timeout=MAX_REQUEST_S)
+        except StartFailed:
+            raise ReplayDiffers("the application's lifespan fails in the simulator") from None
+        if self.runs_lifespan:
+            self._database.restore()  # it may have created its tables again, or added its first rows
+        self._set_clock()
+
+    def _set_clock(self) -> None:
+        """Begin each run at the same whole second, so that no verdict depends on the moment of the test."""
+        kernel = self._sim.cluster.world.kernel
+        kernel.wall_offset = self._start_s * NANOSECONDS - EPOCH_NS - kernel.now
+
+    async def _send(self, run: Run, position: int) -> None:
+        request, known = self._requests[position], len(run.timeline.executions)
+        try:
+            response = await self._client.request(request.method, "/", headers={applications.POSITION: str(position)})
+            answer = Answer(response.status_code)
+        except Exception as error:  # the application's own, which a real server turns into a 500
+            is_hung = "TimeoutException" in error_types_of(error) and not run.timeline.executions[known].outcome
+            answer = Answer(HUNG, "no response") if is_hung else Answer(500, _name_of(error))
+        if answer.status >= 500 and not answer.error:
+            answer = answer._replace(error=self._handled_errors.get(run.timeline.executions[known], ""))
+        run.timeline.executions[known].payload = request.endpoint  # for the report; the real path may contain a token
+        run.answers[position] = answer
+        await asyncio.sleep(GAP_S)
+
+    def _on_handled_error(self, error: BaseException) -> None:
+        self._handled_errors.setdefault(self._sim.timeline.current_execution(), _name_of(error))
+
+    def _read_facts(self) -> list[Fact]:
+        with outside_user_code():
+            return facts_of(self._database.tables, self._database.changes())
+
+
+def _name_of(error: BaseException) -> str:
+    """Return the class of an exception. Its message is left out, because it often quotes a row or a statement."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return type(error).__name__

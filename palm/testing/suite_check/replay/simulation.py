@@ -1,0 +1,144 @@
+"""Sets up the simulation in which a child replays a request, and checks the request in it."""
+
+from __future__ import annotations
+
+import gc
+import shutil
+import sqlite3
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from palm.sim.services.postgres.server import PostgresServer, borrow_server
+from palm.sim.user_code import sandbox
+from palm.sim.user_code.filesystem import sqlite as simulated_sqlite
+from palm.sim.user_code.patching.references import related_modules
+from palm.sim.user_code.processes import django_caches
+from palm.sim.user_code.processes.process_globals import ProcessGlobals
+from palm.sim.user_code.unsupported.refused_calls import refused_in
+from palm.testing.explorer.exploration import GC_THRESHOLDS
+from palm.testing.explorer.module_state import is_test_module
+from palm.testing.simulate import Simulation
+from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.databases.sqlite import SqliteCopy, name_of
+from palm.testing.suite_check.recording.drivers import Drivers
+from palm.testing.suite_check.recording.requests import Request
+from palm.testing.suite_check.replay.confinement import Parent, deny_attach
+from palm.testing.suite_check.replay.findings import finding_of
+from palm.testing.suite_check.replay.runs import Runs
+from palm.testing.suite_check.replay.stand_ins import StandIns
+from palm.testing.suite_check.replay.verdicts import Judge
+from palm.testing.suite_check.results import Checked, NotChecked, ReplayDiffers
+
+
+def warm_up() -> None:
+    """Fill the simulator's caches of the loaded modules, which takes seconds, so that each child need not."""
+    with Simulation():
+        import_module("palm.testing.web.transport")
+
+
+def check(
+    requests: Sequence[Request],
+    database: DatabaseCopy,
+    postgres: PostgresServer | None,
+    start_s: int,
+    drivers: Drivers,
+    parent: Parent,
+) -> Checked:
+    """Check two requests, which may be the same one twice.
+
+    This can be called only once, in a child. It cleans nothing up.
+
+    Raises:
+        NotChecked: If the requests cannot be replayed.
+    """
+    if postgres is not None:
+        borrow_server(postgres)
+    gc.set_threshold(*GC_THRESHOLDS)
+    django_caches.are_inherited = True  # a session may be there
+    files = _SqliteFiles(database, Path(parent.folder), drivers)
+    sim = Simulation().__enter__()
+    stand_ins = StandIns("" if postgres is None else postgres.url)
+    gc.freeze()  # after the searches of the heap; a collection would copy all of the parent's memory
+    # Unlike under `explore`, no test looks at the application's globals, so the processes share none of them.
+    state = ProcessGlobals(serves_web=True)
+    state.watch(module for module in related_modules(()) if not is_test_module(module))
+    sandbox.use_globals(state)
+    database.open(sim)
+    sim.services.start_on_demand()
+
+    def on_new_run() -> None:
+        _check_isolation(sim)
+        files.reset()
+        parent.begin_run()
+
+    runs = Runs(sim, requests, database, stand_ins, start_s, on_new_run)
+    sim.real_io.stop_following_calls()
+    try:
+        judge = _judge_of(runs, requests)
+    except ReplayDiffers as error:
+        refusals = [call.reason.partition(":")[0] for call in refused_in(sim.cluster.world.kernel)]
+        cause = next(filter(None, (*refusals, parent.refusal)), "")
+        raise ReplayDiffers(f"{error}: {cause}" if cause else str(error)) from None
+    findings = [finding_of(verdict, requests) for verdict in list(judge.verdicts())]
+    return Checked(findings, judge.gaps)
+
+
+def _judge_of(runs: Runs, requests: Sequence[Request]) -> Judge:
+    try:
+        return Judge(runs, requests)
+    except ReplayDiffers:
+        if not requests[0].is_asgi:
+            raise
+        # A test can run a lifespan in ways that the recorder does not see, or replace what it has created.
+        runs.runs_lifespan = not runs.runs_lifespan
+        with suppress(ReplayDiffers):
+            return Judge(runs, requests)
+        raise
+
+
+def _check_isolation(sim: Simulation) -> None:
+    if any(effect.is_external for effect in sim.real_io.found.values()):
+        raise NotChecked("it uses a library that connects from C, where the simulator cannot intercept it")
+
+
+class _SqliteFiles:
+    """Leads every SQLite connection to the replay's database, or else to a copy of the file that it asks for."""
+
+    def __init__(self, database: DatabaseCopy, folder: Path, drivers: Drivers) -> None:
+        self._database = database if isinstance(database, SqliteCopy) else None
+        self._folder = folder
+        self._copies: set[Path] = set()
+        self._real_connect = drivers.real_connect_sqlite
+        drivers.connect_sqlite = self._connect
+        simulated_sqlite.relocate = self._relocate
+
+    def reset(self) -> None:
+        while self._copies:
+            copy = self._copies.pop()
+            for suffix in ("", "-wal", "-shm", "-journal"):
+                Path(f"{copy}{suffix}").unlink(missing_ok=True)
+
+    def _relocate(self, database: Any, is_uri: bool) -> Any:
+        if self._database is not None and name_of(database, is_uri) == self._database.name:
+            return self._database.path
+        path = simulated_sqlite.path_of(database, is_uri)
+        if not path or Path(path).is_relative_to(self._folder):
+            return database
+        copy = self._folder / quote(path, safe="")[-200:]
+        if copy not in self._copies:
+            self._copies.add(copy)
+            with sandbox.entered(None):
+                for suffix in ("", "-wal"):
+                    with suppress(FileNotFoundError):
+                        shutil.copyfile(f"{path}{suffix}", f"{copy}{suffix}")
+        return copy
+
+    def _connect(self, database: Any, *args: Any, **options: Any) -> sqlite3.Connection:
+        database = self._relocate(database, options.get("uri", False))
+        connection: sqlite3.Connection = self._real_connect(database, *args, **options)
+        connection.set_authorizer(deny_attach)
+        return connection

@@ -1,0 +1,265 @@
+"""Chooses the runs for a request, and judges each: its outcome must be that of some serial order."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
+from typing import NamedTuple
+
+from palm.sim.timeline.model import Step
+from palm.sim.timeline.races import plausible_races
+from palm.sim.timeline.targets import targets_of
+from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
+from palm.testing.checker.state import Fact
+from palm.testing.suite_check.databases.rows import DELETED
+from palm.testing.suite_check.recording.requests import Request
+from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Run, Runs, site_of, writes_of
+from palm.testing.suite_check.results import NotChecked, ReplayDiffers
+
+RACE, BOTH_ACCEPTED, NEW_500 = "race", "double success", "new 500"
+HISTORY, OTHER_STATUS, DELETED_TWICE, LOST = "history race", "new status", "double deletion", "lost write"
+ERRORS = (RACE, BOTH_ACCEPTED, NEW_500)
+"""The kinds of error, in the order of the report. The other kinds are questions."""
+
+MAX_HELD_WRITES, MAX_KILLS = 8, 8
+MIN_OVERLAPS = 4
+"""If a request has fewer writes, it is also held before its reads, up to this number of runs."""
+MIN_HOLD_NS = 20_000_000
+FIRST_TWIN_LATE_S = 1.37
+CONFIRMING_TWINS_LATE_S = (0.11, 2.63)
+"""The delays of the further serial runs before a finding, in case a random value was the same in the first two."""
+
+_BOTH_ORDERS = ((0, 1), (1, 0))
+_PARTIAL_ORDERS = ((0,), (1,), ())
+_TRANSACTION_CONTROL = re.compile(r"(?i)(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|SET)\b[^;]*;?")
+_HISTORY_TABLE = re.compile(r"_versions?$|histor|audit|(^|_)logs?$|^django_session$")
+
+Order = tuple[int, ...]
+
+
+class Verdict(NamedTuple):
+    """A run that no serial order explains.
+
+    Attributes:
+        expected: The answers of the serial order that is nearest.
+        difference: The rows by which the run differs from that order.
+    """
+
+    kind: str
+    run: Run
+    expected: dict[int, Answer]
+    difference: Difference
+
+
+class _Serial(NamedTuple):
+    answers: dict[int, Answer]
+    facts: list[Fact]
+
+
+class Judge:
+    """Checks one request, which `requests` has twice, or two requests that followed each other.
+
+    Attributes:
+        gaps: What has been left out.
+    """
+
+    def __init__(self, runs: Runs, requests: Sequence[Request]) -> None:
+        """Raises ReplayDiffers if the requests do not repeat what they did in the test."""
+        self.gaps: list[str] = []
+        self._runs, self._requests = runs, requests
+        self._is_pair = requests[0] is not requests[1]
+        self._masks = Masks([])
+        self._twins: list[list[list[Fact]]] = []
+        self._is_confirmed = False
+        first = runs.serial((0, 1))
+        for position in (0, 1) if self._is_pair else (0,):
+            _compare_with_test(requests[position], first, position)
+        self._serial_runs: dict[Order, Run] = {(0, 1): first}
+        if self._is_pair:
+            self._serial_runs[1, 0] = runs.serial((1, 0))
+
+    def verdicts(self) -> Iterator[Verdict]:
+        for order, serial in self._serial_runs.items():
+            spans = [call.ended_ns - call.began_ns for call in serial.timeline.executions if call.ended_ns]
+            hold_ns = MIN_HOLD_NS + 2 * max(spans, default=0)
+            for site in self._sites_to_hold(serial.statements(0)):
+                run = self._runs.overlapped(order, site, hold_ns)
+                if (verdict := self._judge_overlap(run)) is not None:
+                    yield verdict
+        if not self._is_pair:
+            yield from self._try_kills()
+
+    # -- overlaps -----------------------------------------------------------------------------------------------------
+
+    def _sites_to_hold(self, statements: list[Step]) -> list[Hashable]:
+        """Return the writes, each line once, and then the last reads."""
+        work = [step for step in statements if not _TRANSACTION_CONTROL.fullmatch(step.description)]
+        # Holding a request before its first statement only gives the other serial order.
+        sites = list(dict.fromkeys(map(site_of, work)))[1:]
+        writing = {site_of(step) for step in work if step.writes}
+        writes = [site for site in sites if site in writing]
+        if len(writes) > MAX_HELD_WRITES:
+            self.gaps.append(f"it was held before only {MAX_HELD_WRITES} of its {len(writes)} writes")
+            return writes[:MAX_HELD_WRITES]
+        # `BEGIN IMMEDIATE` keeps the other request out until the commit, so what matters is a read before it.
+        locks = [site_of(step) for step in statements[1:] if re.match(r"(?i)BEGIN (IMM|EXCL)", step.description)]
+        chosen = list(dict.fromkeys([*locks, *writes]))
+        reads = [site for site in reversed(sites) if site not in writing]
+        return chosen if self._is_pair else chosen + reads[: max(0, MIN_OVERLAPS - len(chosen))]
+
+    def _judge_overlap(self, run: Run) -> Verdict | None:
+        if not self._is_explained(run):
+            self._learn_masks()
+        if not self._is_explained(run):
+            self._confirm_masks()
+        if self._is_explained(run):
+            self._note_hidden_race(run)
+            return None
+        # The nearest order for a request that failed is one without it.
+        has_failed = any(answer.status >= 400 for answer in run.answers.values())
+        nearest, gap = self._nearest(run.facts, _BOTH_ORDERS + _PARTIAL_ORDERS * has_failed)
+        kind = self._kind_of(run, gap)
+        expected = self._serial(nearest if len(nearest) == 2 else (0, 1)).answers
+        return None if kind is None else Verdict(kind, run, expected, gap)
+
+    def _is_explained(self, run: Run) -> bool:
+        """Whether the outcome is that of a serial order, perhaps without a request that was refused."""
+        for order in _BOTH_ORDERS + _PARTIAL_ORDERS:
+            serial = self._serial(order)
+            has_same_answers = all(
+                _is_alike(answer, serial.answers[position]) if position in order else _is_refusal(answer)
+                for position, answer in run.answers.items()
+            )
+            if has_same_answers and not self._difference(run.facts, serial.facts).size:
+                return True
+        return False
+
+    def _kind_of(self, run: Run, gap: Difference) -> str | None:
+        serials = [self._serial(order) for order in _BOTH_ORDERS]
+        new_answers = [
+            answer
+            for position, answer in run.answers.items()
+            if not any(_is_alike(answer, serial.answers[position]) for serial in serials)
+        ]
+        if any(answer.status in (500, HUNG) for answer in new_answers):
+            return NEW_500
+        tables = {fact.place for fact in gap.missing + gap.extra}
+        if tables and not _is_history(tables):
+            return RACE
+        is_accepted_twice = all(answer.status < 400 for answer in run.answers.values())
+        if is_accepted_twice and all(any(map(_is_refusal, serial.answers.values())) for serial in serials):
+            return self._kind_of_double_success()
+        return HISTORY if tables else OTHER_STATUS
+
+    def _kind_of_double_success(self) -> str | None:
+        """Two deletions may both succeed. But a POST that deletes a row may also use up a coupon, so ask about that."""
+        refused = [
+            position
+            for order in self._serial_runs
+            for position, answer in self._serial(order).answers.items()
+            if _is_refusal(answer)
+        ]
+        if all(self._requests[position].method == "DELETE" for position in refused):
+            return None
+        facts = [fact for position in refused for fact in self._serial((position,)).facts]
+        effects = {fact.kind for fact in facts if not _is_history({fact.place})}
+        return DELETED_TWICE if effects == {DELETED} else BOTH_ACCEPTED
+
+    def _note_hidden_race(self, run: Run) -> None:
+        """A lost update cannot show in a value that is masked as a whole."""
+        hidden = {fact.place.lower() for fact in run.facts if self._masks.hides(fact)}
+        for race in plausible_races(run.timeline.executions) if hidden else ():
+            for table in hidden.intersection(target.name for target in targets_of(race.write)):
+                gap = f"two requests raced on {table}, whose values differ in every run"
+                self.gaps += [] if gap in self.gaps else [gap]
+
+    # -- kills --------------------------------------------------------------------------------------------------------
+
+    def _try_kills(self) -> Iterator[Verdict]:
+        """A state between two commits is wrong only if sending the request again does not repair it."""
+        early_commits = sum(map(Commits().is_commit, self._serial_runs[0, 1].statements(0))) - 1
+        if early_commits > MAX_KILLS:
+            self.gaps.append(f"it was killed after only {MAX_KILLS} of its {early_commits + 1} commits")
+        for commit in range(1, min(early_commits, MAX_KILLS) + 1):
+            run = self._runs.killed(commit)
+            if self._has_lost_rows(run):
+                self._learn_masks()
+            if self._has_lost_rows(run):
+                self._confirm_masks()
+            if self._has_lost_rows(run):
+                yield Verdict(LOST, run, self._serial((0, 1)).answers, self._nearest(run.facts, ((0,), (0, 1)))[1])
+
+    def _has_lost_rows(self, run: Run) -> bool:
+        """Whether something is missing, compared both with one request and with two. A spare row does not count."""
+        left = self._masks.apply(run.facts).facts
+        missing = [self._masks.apply(self._serial(order).facts).facts - left for order in ((0,), (0, 1))]
+        return all(any(not _is_history({fact.place}) for fact in facts) for facts in missing)
+
+    # -- serial outcomes ----------------------------------------------------------------------------------------------
+
+    def _serial(self, order: Order) -> _Serial:
+        if not order:
+            return _Serial({}, [])
+        # Equal requests need only one order, and each run also shows the state after its first request.
+        run = self._serial_runs[(order[0], 1 - order[0]) if self._is_pair else (0, 1)]
+        answers = dict(zip(order, run.answers.values(), strict=False))
+        return _Serial(answers, run.facts if len(order) == 2 else run.first_facts)
+
+    def _learn_masks(self) -> None:
+        if not self._twins:
+            self._add_twins(FIRST_TWIN_LATE_S)
+
+    def _confirm_masks(self) -> None:
+        for late_s in () if self._is_confirmed else CONFIRMING_TWINS_LATE_S:
+            self._add_twins(late_s)
+        self._is_confirmed = True
+
+    def _add_twins(self, late_s: float) -> None:
+        for order, run in self._serial_runs.items():
+            twin = self._runs.serial(order, late_s=late_s)
+            if twin.answers != run.answers:
+                raise NotChecked("its status changes from one replay to the next, even without a race")
+            self._twins += [run.facts, twin.facts], [run.first_facts, twin.first_facts]
+        self._masks = Masks(self._twins)
+
+    def _nearest(self, facts: list[Fact], orders: Sequence[Order]) -> tuple[Order, Difference]:
+        gaps = {order: self._difference(facts, self._serial(order).facts) for order in orders}
+        return min(gaps.items(), key=lambda item: item[1].size)
+
+    def _difference(self, facts: list[Fact], expected: list[Fact]) -> Difference:
+        ours, theirs = self._masks.apply(facts), self._masks.apply(expected)
+        if _has_broken_reference(ours, theirs):
+            return difference(ours.numbered, theirs.numbered, ())
+        return difference(ours.facts, theirs.facts, ())
+
+
+def _compare_with_test(request: Request, run: Run, turn: int) -> None:
+    answer = run.answers[turn]
+    if answer.status != request.status:
+        cause = f" ({answer.error})" if answer.error else ""
+        raise ReplayDiffers(f"its replay got status {answer.status}{cause}, but the test got {request.status}")
+    statements = run.statements(turn)
+    # A replay may write more, because a test's transaction suppresses the work that follows a commit.
+    if missing := Counter(set(request.writes)) - Counter(write for step in statements for write in writes_of(step)):
+        raise ReplayDiffers(f"its replay did not `{min(missing)}`, as it did in the test")
+    if not request.is_refused and not any(map(Commits().is_commit, statements)):
+        raise ReplayDiffers("its replay committed nothing, perhaps because the test has patched `commit`")
+
+
+def _has_broken_reference(ours: Outcome, theirs: Outcome) -> bool:
+    return ours.facts == theirs.facts and ours.links != theirs.links
+
+
+def _is_refusal(answer: Answer) -> bool:
+    return 400 <= answer.status < 500
+
+
+def _is_alike(answer: Answer, other: Answer) -> bool:
+    return answer == other or (_is_refusal(answer) and _is_refusal(other))
+
+
+def _is_history(tables: set[str]) -> bool:
+    """Whether tables only record what has happened. SQLAlchemy-Continuum pairs its versions with `transaction`."""
+    logs = set(filter(_HISTORY_TABLE.search, tables))
+    return bool(logs) and tables <= {*logs, "transaction"}

@@ -1,0 +1,109 @@
+"""Merges the results of all replays into one report, which says what was found and what was not checked."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+
+from palm.testing.checker import accepted
+from palm.testing.checker.finding_text import advise_accepting, counted, describe_counts, wrapped
+from palm.testing.suite_check.results import Finding, Result
+
+MAX_LISTED_ENDPOINTS = 10
+
+_NOTHING_SEEN = (
+    "No request wrote to a database. The tests must use Django's, Flask's or Starlette's test client or httpx's "
+    "ASGITransport, and the application SQLite or PostgreSQL."
+)
+
+
+def load_accepted(folder: Path, new_ids: Sequence[str]) -> list[str]:
+    """Save `new_ids` in the project's file, and return all that it accepts. Raises BadRequest if it is invalid."""
+    file = accepted.project_file(folder)
+    accepted.accept(file, new_ids)
+    return accepted.read_accepted(file)
+
+
+class Report:
+    """The report of a whole test run."""
+
+    def __init__(self, results: Sequence[Result], accepted_ids: Collection[str]) -> None:
+        # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
+        self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
+        found = [(finding, result) for result in self._results for finding in result.findings]
+        self._accepted = {finding.id for finding, _ in found if finding.id in accepted_ids}
+        self._by_cause: dict[str, list[tuple[Finding, Result]]] = defaultdict(list)
+        for finding, result in sorted(found, key=lambda pair: pair[0].rank):
+            if finding.id not in self._accepted:
+                self._by_cause[finding.cause].append((finding, result))
+        self._errors = sum(occurrences[0][0].is_error for occurrences in self._by_cause.values())
+        self._by_endpoint: dict[str, list[Result]] = defaultdict(list)
+        for result in self._results:
+            if len(result.endpoints) == 1 and result.has_written:
+                self._by_endpoint[result.endpoints[0]].append(result)
+        self._checked = [endpoint for endpoint, results in self._by_endpoint.items() if _is_checked(results)]
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self._errors) or not self._checked
+
+    def lines(self, command_for: Callable[[str], str], *, shows_steps: bool) -> list[str]:
+        """Return the report. `command_for` returns the command that runs and checks one test."""
+        lines = []
+        for occurrences in self._by_cause.values():
+            title, *details = self._describe_finding(occurrences, command_for, shows_steps)
+            lines += [title, *(f"  {line}" for line in details), ""]
+        lines += self._describe_unchecked()
+        if not self._by_endpoint:
+            lines += wrapped([_NOTHING_SEEN])
+        counts = describe_counts(self._errors, len(self._by_cause) - self._errors, len(self._accepted))
+        total = counted(len(self._by_endpoint), "endpoint")
+        return [*lines, f"{counts}. Checked {len(self._checked)} of {total} that wrote."]
+
+    def _describe_finding(
+        self, occurrences: list[tuple[Finding, Result]], command_for: Callable[[str], str], shows_steps: bool
+    ) -> Iterator[str]:
+        finding, result = occurrences[0]
+        severity = "error" if finding.is_error else "question"
+        yield f"{severity}: {finding.kind} in {' and '.join(result.endpoints)} (sent by {result.test})"
+        yield from finding.lines
+        others = {endpoint for _, other in occurrences for endpoint in other.endpoints}.difference(result.endpoints)
+        if others:
+            yield from wrapped([f"The same cause also affects {_listed(others)}."])
+        if shows_steps:
+            yield from ("", *finding.steps, "")
+        yield f"replay: {command_for(result.test)} --palm-steps"
+        yield advise_accepting("--palm-accept", finding.id, is_error=finding.is_error)
+
+    def _describe_unchecked(self) -> Iterator[str]:
+        for endpoint, results in self._by_endpoint.items():
+            done = {result.request_kind for result in results if not result.reason}
+            failed = [result for result in results if result.request_kind not in done]
+            if failed:
+                label = "partly checked" if endpoint in self._checked else "not checked"
+                first = min(failed, key=lambda result: result.is_refused)
+                yield f"{label}: {endpoint}: {first.reason} ({first.test})"
+            for gap in dict.fromkeys(gap for result in results for gap in result.gaps):
+                yield f"partly checked: {endpoint}: {gap}"
+        pairs = [result for result in self._results if len(result.endpoints) == 2]
+        if skipped := [result for result in pairs if result.reason]:
+            first = skipped[0]
+            yield (
+                f"not checked: {len(skipped)} of {counted(len(pairs), 'pair')} of successive requests, such as "
+                f"{' and '.join(first.endpoints)}: {first.reason}"
+            )
+        silent = {result.endpoints[0] for result in self._results if not result.has_written}
+        if silent := silent.difference(self._by_endpoint):
+            yield from wrapped([f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."])
+
+
+def _is_checked(results: list[Result]) -> bool:
+    """A refused request may write too, as to a log. That says nothing about the requests that the endpoint accepts."""
+    accepted_requests = [result for result in results if not result.is_refused]
+    return any(not result.reason for result in accepted_requests or results)
+
+
+def _listed(endpoints: Collection[str]) -> str:
+    rest = len(endpoints) - MAX_LISTED_ENDPOINTS
+    return ", ".join(sorted(endpoints)[:MAX_LISTED_ENDPOINTS]) + (f" and {rest} more" if rest > 0 else "")

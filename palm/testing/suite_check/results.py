@@ -1,0 +1,70 @@
+"""The results of replays, in the form in which they pass between processes."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec import Struct, field
+
+
+class NotChecked(Exception):
+    """A request cannot be checked. The message is the reason, which the summary shows."""
+
+
+class ReplayDiffers(NotChecked):
+    """The replay did not do what the test's own request did, so other replays would prove nothing."""
+
+
+class Finding(Struct):
+    """An error or a question.
+
+    Attributes:
+        cause: A name without line numbers, such as `shop.take:stock`. The report has one finding for each.
+        rank: The position in the report. Wrong data comes first.
+        lines: The explanation.
+        steps: A table of everything that the requests did.
+        insert_line: The file and line of the write that raced, if that is an insert.
+    """
+
+    cause: str
+    kind: str
+    is_error: bool
+    rank: int
+    lines: list[str]
+    steps: list[str]
+    insert_line: tuple[str, int] | None = None
+
+    @property
+    def id(self) -> str:
+        """The name under which the user can accept the finding."""
+        return f"{self.cause}:{self.kind.replace(' ', '-')}"
+
+
+class Checked(NamedTuple):
+    """What a child returns. `gaps` says what a limit has left out."""
+
+    findings: list[Finding]
+    gaps: list[str]
+
+
+class Result(Struct):
+    """The result for one kind of request, or for two requests that followed each other.
+
+    Attributes:
+        endpoints: The endpoint of each request, such as `POST /stock/<item>/take`.
+        request_kind: A text that is equal for requests with the same endpoint and writes.
+        is_refused: Whether the application refused the request, although it wrote something.
+        has_written: False if the request's method suggests a write, but none was seen.
+        reason: Why the request was not checked, or "" if it was.
+        gaps: What a limit has left out of a check that otherwise ran.
+    """
+
+    test: str
+    endpoints: list[str]
+    request_kind: str = ""
+    is_refused: bool = False
+    has_written: bool = True
+    reason: str = ""
+    gaps: list[str] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
+    cpu_s: float = 0.0

@@ -1,0 +1,261 @@
+"""Decides which of the tests' requests are replayed, forks a child for each, and runs the children between tests."""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections import Counter
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
+
+from palm.errors import HarnessError
+from palm.sim.services.postgres import server as postgres
+from palm.testing.suite_check.child import Child
+from palm.testing.suite_check.databases.postgres import PostgresCopy
+from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.ledger import Ledger
+from palm.testing.suite_check.recording.clients import Clients
+from palm.testing.suite_check.recording.drivers import Drivers
+from palm.testing.suite_check.recording.hooks import Hooks
+from palm.testing.suite_check.recording.recorder import Recorder
+from palm.testing.suite_check.recording.requests import Request, Write
+from palm.testing.suite_check.replay import simulation
+from palm.testing.suite_check.replay.confinement import Parent
+from palm.testing.suite_check.results import Checked, NotChecked, ReplayDiffers, Result
+
+MAX_KINDS = 8
+"""How many kinds of request are checked for one endpoint."""
+MAX_PAIRS = 3
+"""How many different requests before it an endpoint is overlapped with."""
+MAX_ATTEMPTS = 3
+"""How many requests of one kind a process tries, if they cannot be replayed. Another test may have simpler mocks."""
+MAX_EARLY_FORKS = 5
+"""How many requests to a new path get a fork before they begin, in case they turn out to write."""
+PAIRS_SHARE = 0.5
+"""Pairs are tried only while less than this share of the budget is spent, so that the rest goes to new endpoints."""
+MIN_NEW_MODULES = 30
+"""How many modules must have been imported for another warm-up to pay."""
+
+_SPENT = "the budget was spent; raise --palm-check-budget"
+
+
+class _Job(NamedTuple):
+    """What a child needs besides its own memory. It may have been forked before the request's status was known."""
+
+    status: int
+    route: str
+    body: bytes
+    writes: list[Write]
+    database: DatabaseCopy
+    postgres: postgres.PostgresServer | None
+    start_s: int
+
+
+@dataclass(slots=True)
+class _Pending:
+    """A replay that waits for the end of its test.
+
+    Attributes:
+        claim: The group and the name under which the ledger has it.
+        children: Snapshots from after the request and, if there is a second, from before it.
+    """
+
+    requests: list[Request]
+    claim: tuple[str, str]
+    children: list[Child[Checked]]
+    start_s: int
+
+
+class Scheduler:
+    """Creating this object installs the hooks, which stay for the life of the process."""
+
+    def __init__(self) -> None:
+        self._recorder = Recorder(self._on_request_begin, self._on_request_end)
+        self._recorder.is_on = False
+        self._drivers = Drivers(self._recorder)
+        Hooks(Clients(self._recorder).hooks | self._drivers.hooks)
+        self._test = ""
+        self._previous: Request | None = None
+        self._early_child: Child[Checked] | None = None
+        self._early_forks_left: dict[str, int] = {}
+        self._pending: list[_Pending] = []
+        self._unchecked: list[Result] = []
+        self._noted: set[tuple[str, str]] = set()
+        self._failures = Counter[tuple[str, str]]()
+        self._endpoints_by_insert: dict[tuple[str, int], set[str]] = {}
+        self._warm_module_count = 0
+        self._spent_share = 0.0
+
+    def start(self, ledger: Ledger, budget_s: float | None) -> None:
+        self._ledger, self._budget_s = ledger, budget_s
+        self._recorder.is_on = True
+
+    def begin_test(self, name: str) -> None:
+        self._test, self._previous = name, None
+
+    def end_test(self) -> None:
+        """Run the replays that the test has given rise to."""
+        for result in self._unchecked:
+            self._ledger.add(result)
+        pending, self._pending, self._unchecked, self._previous = self._pending, [], [], None
+        try:
+            for replay in pending:
+                self._ledger.add(self._run(replay))
+        finally:
+            for replay in pending:
+                for child in replay.children:
+                    child.close()
+        if pending and len(sys.modules) - self._warm_module_count >= MIN_NEW_MODULES:
+            simulation.warm_up()  # here, because no test's mocks are in place
+            self._warm_module_count = len(sys.modules)
+
+    # -- during a test ------------------------------------------------------------------------------------------------
+
+    def _on_request_begin(self, request: Request) -> None:
+        # A request can use up what its replay needs, such as a nonce in memory or the values of a mock. A snapshot from
+        # before it has that, but is only the second choice: its caches are cold.
+        forks_left = self._early_forks_left.get(request.shape, 0 if request.has_safe_method else MAX_EARLY_FORKS)
+        if forks_left and self._spent_share < 1:
+            self._early_forks_left[request.shape] = forks_left - 1
+            self._early_child = self._fork([request])
+
+    def _on_request_end(self, request: Request) -> None:
+        early_child, self._early_child = self._early_child, None
+        try:
+            replay = self._plan_single(request)
+            if replay is not None and early_child is not None:
+                replay.children.append(early_child)
+                early_child = None
+        finally:
+            if early_child is not None:
+                early_child.close()
+        if request.copies and not request.problem and request.status < 500:
+            self._plan_pair(request)
+            self._previous = request
+
+    def _plan_single(self, request: Request) -> _Pending | None:
+        if not request.writes and not request.problem:
+            if not request.has_safe_method and not request.is_refused:
+                self._note_unchecked(request, "no write was seen")
+            return None
+        if not request.writes and request.has_safe_method:
+            return None
+        if request.problem or request.status >= 500:
+            self._note_unchecked(request, request.problem or "it failed in the test")
+            return None
+        if not request.is_refused:
+            self._early_forks_left[request.shape] = 0
+        claim = request.endpoint, request.kind
+        if not self._ledger.claim(*claim):
+            return None
+        if self._spent_share >= 1:
+            self._note_unchecked(request, _SPENT)
+            return None
+        if self._ledger.count_claims(request.endpoint) > MAX_KINDS:
+            self._note_unchecked(request, f"only its first {MAX_KINDS} kinds of request are replayed")
+            return None
+        return self._add_pending([request], claim)
+
+    def _plan_pair(self, request: Request) -> None:
+        previous = self._previous
+        if previous is None or previous.is_asgi != request.is_asgi or previous.database != request.database:
+            return
+        if {write.table for write in previous.writes}.isdisjoint(write.table for write in request.writes):
+            return
+        claim = f"before {request.endpoint}", previous.endpoint
+        if self._ledger.claim(*claim):
+            if self._spent_share < PAIRS_SHARE and self._ledger.count_claims(claim[0]) <= MAX_PAIRS:
+                self._add_pending([previous, request], claim)
+            else:
+                reason = _SPENT if self._spent_share >= PAIRS_SHARE else f"an endpoint has at most {MAX_PAIRS} pairs"
+                self._unchecked.append(Result(self._test, [previous.endpoint, request.endpoint], reason=reason))
+
+    def _add_pending(self, requests: list[Request], claim: tuple[str, str]) -> _Pending:
+        # The test's own idea of the time, which it may have frozen. The next whole second is after all of its rows.
+        replay = _Pending(requests, claim, [self._fork(requests)], math.floor(time.time()) + 1)
+        self._pending.append(replay)
+        return replay
+
+    def _note_unchecked(self, request: Request, reason: str) -> None:
+        if (request.kind, reason) not in self._noted:
+            self._noted.add((request.kind, reason))
+            self._unchecked.append(self._result_for([request], reason=reason))
+
+    def _result_for(self, requests: list[Request], reason: str = "") -> Result:
+        last, endpoints = requests[-1], [request.endpoint for request in requests]
+        has_written = bool(last.writes or last.problem)
+        return Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason)
+
+    # -- in a child ---------------------------------------------------------------------------------------------------
+
+    def _fork(self, requests: list[Request]) -> Child[Checked]:
+        return Child(partial(self._replay, requests))
+
+    def _replay(self, requests: list[Request], job: _Job, parent: Parent) -> Checked:
+        self._recorder.is_on = False
+        last = replace(requests[-1], status=job.status, route=job.route, body=job.body, writes=job.writes)
+        both = [requests[0], last] if len(requests) == 2 else [last, last]
+        return simulation.check(both, job.database, job.postgres, job.start_s, self._drivers, parent)
+
+    # -- between tests ------------------------------------------------------------------------------------------------
+
+    def _run(self, replay: _Pending) -> Result:
+        result = self._result_for(replay.requests)
+        try:
+            self._update_spent_share()
+            if self._spent_share >= 1:
+                raise NotChecked(_SPENT)
+            result.findings, result.gaps = self._run_children(replay)
+        except NotChecked as error:
+            result.reason = str(error)
+            self._on_failure(replay, error)
+        result.cpu_s = sum(child.cpu_s for child in replay.children)
+        self._learn_preambles(result)
+        return result
+
+    def _run_children(self, replay: _Pending) -> Checked:
+        first, last = replay.requests[0], replay.requests[-1]
+        server = _postgres_server() if isinstance(first.copies[0], PostgresCopy) else None
+        job = _Job(last.status, last.route, last.body, last.writes, first.copies[0], server, replay.start_s)
+        late_child, *early_children = replay.children
+        late_job = job
+        if len(first.copies) > 1 and first is last:
+            # The row that a middleware creates on first use would otherwise hide the view's own races.
+            late_job = job._replace(database=first.copies[1], writes=last.writes[1:])
+        try:
+            return late_child.run(late_job)
+        except ReplayDiffers:
+            if not early_children:
+                raise
+            return early_children[0].run(job)
+
+    def _on_failure(self, replay: _Pending, error: NotChecked) -> None:
+        self._failures[replay.claim] += 1
+        is_worth_retrying = isinstance(error, ReplayDiffers) and len(replay.requests) == 1
+        if is_worth_retrying and self._failures[replay.claim] < MAX_ATTEMPTS:
+            self._ledger.release(*replay.claim)
+            self._early_forks_left[replay.requests[0].shape] = MAX_EARLY_FORKS
+
+    def _learn_preambles(self, result: Result) -> None:
+        for finding in result.findings if len(result.endpoints) == 1 else ():
+            if finding.insert_line is not None:
+                endpoints = self._endpoints_by_insert.setdefault(finding.insert_line, set())
+                endpoints.update(result.endpoints)
+                if len(endpoints) > 1:
+                    self._recorder.preambles.add(finding.insert_line)
+
+    def _update_spent_share(self) -> None:
+        if self._budget_s is not None:
+            spent_s = sum(result.cpu_s for result in self._ledger.results())
+            self._spent_share = spent_s / self._budget_s
+
+
+def _postgres_server() -> postgres.PostgresServer:
+    if postgres.find_programs() is None:
+        raise NotChecked(f"a replay needs {postgres.REQUIREMENT}")
+    try:
+        return postgres.shared_server()
+    except (HarnessError, OSError) as error:
+        raise NotChecked(f"the replay's own PostgreSQL server did not start: {error}") from error

@@ -1,0 +1,159 @@
+"""The check changes nothing for the tests: not their results, their files, their databases or their services."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from tests.testing.suite_check.projects import SHOP, SHOP_TESTS, check
+
+IN_REPLAY = "import os\nTESTS = os.getpid()\ndef in_replay():\n    return os.getpid() != TESTS\n"
+
+
+def with_endpoint(body):
+    """Return the shop with an endpoint that writes a row correctly, and then runs `body`."""
+    view = "@app.post('/extra')\ndef extra():\n    run('UPDATE stock SET count = count + 1')\n"
+    return f"{SHOP}\n{IN_REPLAY}\n{view}    {body}\n    return ''\n"
+
+
+EXTRA_TEST = "\ndef test_extra():\n    assert app.test_client().post('/extra').status_code == 200\n"
+
+
+def test_files_stay_as_the_tests_left_them(tmp_path):
+    (tmp_path / "old.txt").write_text("old")
+    body = (
+        "name = os.urandom(4).hex(); os.makedirs(f'uploads/{name}'); open(f'uploads/{name}/photo', 'w').close(); "
+        "log = open('mail.txt', 'a'); log.write('sent'); log.close(); in_replay() and os.path.exists('old.txt') and "
+        "os.rename('old.txt', 'moved.txt'); other = sqlite3.connect('other.db'); "
+        "other.execute('DROP TABLE IF EXISTS t' if in_replay() else 'CREATE TABLE t (n)')"
+    )
+    after = "\ndef test_after():\n    assert __import__('sqlite3').connect('other.db').execute('SELECT * FROM t')\n"
+
+    found = check(tmp_path, shop=with_endpoint(body), test_shop=SHOP_TESTS + EXTRA_TEST + after)
+
+    assert found.summary.endswith("Checked 2 of 2 endpoints that wrote."), found
+    assert len(list((tmp_path / "uploads").iterdir())) == 1
+    assert (tmp_path / "mail.txt").read_text() == "sent"
+    assert (tmp_path / "old.txt").read_text() == "old"
+    assert not (tmp_path / "moved.txt").exists()
+
+
+@pytest.mark.parametrize(
+    ("failure", "reason"),
+    [
+        ("__import__('ctypes').string_at(0)", "the replay crashed"),
+        ("__import__('time').sleep(1e6)", "its replay got status 504 (no response)"),
+        pytest.param("sum(iter(int, 1))", "a replay did not end within 20 s of CPU time", marks=pytest.mark.long),
+    ],
+    ids=["crash", "sleep", "loop"],
+)
+def test_replay_that_fails_leaves_only_its_endpoint_unchecked_and_no_file(tmp_path, failure, reason):
+    app = with_endpoint(f"in_replay() and (open('half.txt', 'w').close(), {failure})")
+
+    found = check(tmp_path, shop=app, test_shop=SHOP_TESTS + EXTRA_TEST)
+
+    assert f"not checked: POST /extra: {reason}" in found.output
+    assert found.summary == "1 error, 0 questions. Checked 1 of 2 endpoints that wrote."
+    assert not (tmp_path / "half.txt").exists()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "__import__('urllib.request').request.urlopen('http://127.0.0.1:PORT/charges', b'1')",
+        "__import__('smtplib').SMTP('127.0.0.1', PORT).sendmail('a@example.com', 'b@example.com', 'hello')",
+        "__import__('_socket').socket().connect(('127.0.0.1', PORT))",
+        "os.system('touch started')",
+    ],
+    ids=["http", "mail", "socket", "process"],
+)
+def test_replay_reaches_no_real_service(tmp_path, call):
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        app = with_endpoint(f"in_replay() and {call}".replace("PORT", str(service.getsockname()[1])))
+
+        found = check(tmp_path, "-k extra", shop=app, test_shop=SHOP_TESTS + EXTRA_TEST)
+
+        service.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            service.accept()
+    assert not (tmp_path / "started").exists()
+    assert ("Checked 1 of 1" in found.summary) == call.startswith(("__import__('urllib", "__import__('smtplib")), found
+
+
+def test_test_passes_although_its_request_cannot_be_recorded(tmp_path):
+    conftest = "from palm.testing.suite_check.databases import sqlite\nsqlite.MAX_DATABASE_BYTES = 100\n"
+
+    found = check(tmp_path, shop=SHOP, test_shop=SHOP_TESTS, conftest=conftest)
+
+    assert found.status == 1
+    assert "not checked: POST /stock/<item>/take: its database is larger than 32 MB" in found.output
+
+
+def test_tests_keep_their_own_trace_of_statements_and_their_mocks_calls(tmp_path):
+    app = """
+        import sqlite3, flask
+        app, db = flask.Flask(__name__), sqlite3.connect(":memory:")
+
+        def notify():
+            raise OSError("a real service")
+
+        @app.post("/likes")
+        def like():
+            with db:
+                [(likes,)] = db.execute("SELECT n FROM likes")
+                db.execute("UPDATE likes SET n = ?", [likes + 1])
+            notify()
+            return ""
+    """
+    tests = """
+        from unittest.mock import patch
+        from shop import app, db
+
+        def test_like():
+            db.execute("CREATE TABLE likes AS SELECT 0 AS n")
+            seen = []
+            db.set_trace_callback(seen.append)
+            with patch("shop.notify") as notify:
+                assert app.test_client().post("/likes").status_code == 200
+            notify.assert_called_once()
+            assert [sql.split()[0] for sql in seen] == ["SELECT", "BEGIN", "UPDATE", "COMMIT"]
+
+        def test_rows_are_as_the_first_test_left_them():
+            assert db.execute("SELECT n FROM likes").fetchall() == [(1,)]
+    """
+
+    assert check(tmp_path, shop=app, test_shop=tests).titles == ["error: race in POST /likes"]
+
+
+def test_request_that_uses_up_a_value_in_memory_is_replayed_from_before_it(tmp_path):
+    app = SHOP.replace("def take(item):", "def take(item):\n    if not NONCES.pop(item, None): return '', 403")
+
+    found = check(tmp_path, shop=app + "\nNONCES = {'rope': 'unused'}\n", test_shop=SHOP_TESTS)
+
+    assert found.titles == ["error: race in POST /stock/<item>/take"]
+
+
+def test_overlapping_requests_of_a_test_are_not_mistaken_for_one(tmp_path):
+    app = with_endpoint("BOTH.wait(60)") + "BOTH = __import__('threading').Barrier(2)\n"
+    tests = """
+from concurrent.futures import ThreadPoolExecutor
+
+def test_extra():
+    with ThreadPoolExecutor() as threads:
+        assert list(threads.map(lambda _: app.test_client().post("/extra").status_code, range(2))) == [200, 200]
+"""
+
+    found = check(tmp_path, shop=app, test_shop=SHOP_TESTS + tests)
+
+    assert "not checked: POST /extra: the test sent several requests at once" in found.output
+
+
+def test_projects_own_simulated_tests_run_beside_the_check(tmp_path):
+    simulated = """
+def test_in_the_simulator(sim):
+    assert sim.serve_web(app).client().post("/stock/rope/take").status_code == 204
+"""
+    tests = SHOP_TESTS.replace("def test_take", f"{simulated}\ndef test_take")
+
+    assert check(tmp_path, shop=SHOP, test_shop=tests).titles == ["error: race in POST /stock/<item>/take"]
