@@ -183,7 +183,7 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
     for text in blocks(ROOT / "README.md", "python"):
         (tmp_path / text.split("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
     call = re.sub(r"client\.call\(.*\)", r"print(\g<0>)", blocks(ROOT / "README.md", "py")[0])
-    (tmp_path / "client.py").write_text("import palm\n" + call + (tmp_path / "client.py").read_text())
+    (tmp_path / "client.py").write_text(call + (tmp_path / "client.py").read_text())
     with cluster() as made:
         journal = f"sqlite:///{tmp_path}/journal.db"
         made.serve("--journal", journal, script=str(tmp_path / "server.py"))
