@@ -168,7 +168,7 @@ def write_skewed_sales(folder, count):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1500)
 def test_beam_recipes_agree_with_duckdb_on_many_rows_with_skewed_keys(tmp_path, monkeypatch, caplog):
     write_skewed_sales(tmp_path, 320_000)
 

@@ -213,10 +213,29 @@ def test_no_warning_for_a_column_that_has_its_type_from_the_source(warnings_of, 
     assert pq.read_table(tmp_path / "out.parquet")["total"].to_pylist() == [Decimal(19)]
 
 
-def test_the_last_stage_reports_before_the_client_has_connected_to_it(warnings_of, tmp_path):
-    (tmp_path / "totals.csv").write_text("total\n9.50\n")
-    [warning] = warnings_of("rows.same,later.doubled", source=Files(tmp_path / "totals.csv"))
-    assert "'total'" in warning
+def test_a_worker_reports_through_its_leader(sim, tmp_path, caplog):
+    sim.serve(Parallel)
+    sim.run(2)
+    sim.scale("parallel", 2)
+    sim.run(2)
+    client = sim.client(name="client")
+    sim.cut("client <-> parallel[1]")
+    client.run("job", [{"total": "9.50"}], "parallel.doubled", into=Files(tmp_path / "out.parquet"))
+    assert caplog.text.count("'total' (Decimal) as text") == 1
+
+
+def test_a_later_stage_reports_once_the_client_has_connected_to_it(sim, tmp_path, caplog):
+    def replace_later_stage():
+        sim.scale("later", 2)
+        sim.cut("client <-> later[1]", 2.5)
+        sim.drain("later[0]")
+
+    sim.serve(Rows, service_s=3)
+    sim.serve(Rows, name="later")
+    sim.at(1, replace_later_stage)
+    route = ["rows.same", "later.doubled"]
+    sim.client(name="client").run("job", [{"total": "9.50"}], route, into=Files(tmp_path / "out.parquet"))
+    assert caplog.text.count("'total' (Decimal) as text") == 1
 
 
 def test_results_keep_their_bytes(sim, tmp_path):
