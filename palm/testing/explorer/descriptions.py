@@ -27,6 +27,8 @@ def describe_faults(faults: list[InjectedFault], reference: Timeline) -> None:
     """
     for fault in faults:
         if fault.point.fault == REROUTE:  # the injector has described it
+            # A long report shows only the calls that a fault has hit, but here another request gets the wrong answer.
+            fault.event.execution = None
             continue
         fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
         fault.event.description = _describe_fault(fault, reference)
