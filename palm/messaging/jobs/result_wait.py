@@ -14,7 +14,7 @@ from palm.messaging.missing_servers import WAIT_WARNING_S
 from palm.messaging.options import check_seconds
 from palm.messaging.origin import CANCELLATION_POLL_S, Origin, Stop
 from palm.messaging.steps import Steps, Value, Wake, client_closed_error
-from palm.messaging.stopwatch import POLL_INTERVAL_S, Stopwatch
+from palm.messaging.stopwatch import MAX_STEP_S, POLL_INTERVAL_S, Stopwatch
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.user_code.scope import raise_if
 
@@ -24,9 +24,14 @@ READY_TIMEOUT_S = 30.0
 STALL_TIMEOUT_S = 60.0
 """If the caller has set no timeout, a wait fails once no stage of the route has made progress for this long."""
 
-LIVE_POLL_INTERVAL_S = 30.0
-"""How often a reader without a timeout wakes up once its live stream has begun. Such a stream cannot stall, because the
-client ends it if its instance is silent, and thousands of readers may be waiting.
+LIVE_POLL_INTERVAL_S = MAX_STEP_S / 2
+"""How often the reader of a live stream wakes up, of which a client may have thousands. A longer wait could be taken
+for a pause of the process.
+"""
+
+UNLIMITED_POLL_INTERVAL_S = 30.0
+"""How often such a reader wakes up if it has no timeout, and its stream has begun. That stream cannot stall, because
+the client ends it if its instance is silent.
 """
 
 
@@ -124,11 +129,12 @@ class ResultWait:
             origin.wake = wake
             if origin.needs_polling:
                 max_s = min(max_s, CANCELLATION_POLL_S)
-        has_no_limit = timeout_s is None and origin is None and max_s == inf
-        if has_no_limit and job.is_live and job.number is not None and engine.has_live_begun(job.number):
-            yield LIVE_POLL_INTERVAL_S
-            return
-        yield min(POLL_INTERVAL_S, remaining_s, max_s)
+        if not job.is_live or origin is not None:
+            yield min(POLL_INTERVAL_S, remaining_s, max_s)
+        elif timeout_s is None and max_s == inf and job.number is not None and engine.has_live_begun(job.number):
+            yield UNLIMITED_POLL_INTERVAL_S
+        else:
+            yield min(LIVE_POLL_INTERVAL_S, remaining_s, max_s)
         if self._core.is_closed and job.number is None:
             raise client_closed_error()
 
