@@ -8,6 +8,7 @@ import pytest
 
 import palm
 from palm import FateUnknown, RegisteredServer
+from palm.core.client.jobs import JobState
 from palm.errors import DeadlineExpired
 from palm.testing import simulate
 
@@ -21,18 +22,19 @@ class Feed(RegisteredServer):
 
 def count_calls(streams: int, pause_s: float = 0, **options) -> dict[str, int]:
     """Return the function calls of client and server while readers arrive `pause_s` apart, and while they are cut."""
-    readers, calls = [], {}
+    readers, received, calls = [], [], {}
 
     async def read() -> None:
         with pytest.raises(FateUnknown):
-            async for _ in client.stream("feed.quiet", {}, **options):
-                pass
+            async for result in client.stream("feed.quiet", {}, **options):
+                received.append(result)
 
     async def arrive() -> None:
         for _ in range(streams):
             readers.append(asyncio.create_task(read()))
             await asyncio.sleep(pause_s)
-        await asyncio.sleep(0.1)
+        while len(received) < streams:
+            await asyncio.sleep(0.05)
 
     async def wait_for_cuts() -> None:
         await asyncio.gather(*readers)
@@ -53,15 +55,36 @@ def count_calls(streams: int, pause_s: float = 0, **options) -> dict[str, int]:
 
 @pytest.mark.parametrize(
     ("pause_s", "options"),
-    [(0.05, {}), *(pytest.param(*case, marks=pytest.mark.long) for case in [(0, {}), (0.05, {"deadline": 600})])],
+    [(0.01, {}), *(pytest.param(*case, marks=pytest.mark.long) for case in [(0, {}), (0.01, {"deadline": 600})])],
     ids=["gradual", "burst", "deadline"],
 )
 def test_ten_times_the_streams_cost_at_most_twelve_times_as_much(pause_s: float, options: dict) -> None:
     count_calls(1, pause_s, **options)  # for the imports
-    few, many = count_calls(20, pause_s, **options), count_calls(200, pause_s, **options)
+    few, many = count_calls(30, pause_s, **options), count_calls(300, pause_s, **options)
 
     assert many["opening"] <= 12 * few["opening"]
     assert many["cutting"] <= 12 * few["cutting"]
+
+
+@pytest.mark.parametrize("options", [{}, {"deadline": 600}], ids=["endless", "deadline"])
+def test_timers_do_not_visit_open_streams(options: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    visited, next_timer_at = set(), JobState.next_timer_at
+
+    def record(job: JobState) -> int | None:
+        visited.add(job.id.number)
+        return next_timer_at(job)
+
+    with simulate(Feed, seed=1) as sim:
+        client = sim.client()
+        streams = [client.stream("feed.quiet", {}, **options) for _ in range(10)]
+        sim.run(2)
+        monkeypatch.setattr(JobState, "next_timer_at", record)
+
+        streams.append(client.stream("feed.quiet", {}))
+        sim.run(10)
+
+        assert len(visited) == 1
+        assert [next(results) for results in streams] == [b"0"] * 11
 
 
 def test_each_quiet_stream_ends_at_its_own_deadline() -> None:
