@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 import sys
-import time
 from collections import Counter
 from dataclasses import dataclass, replace
 from functools import partial
@@ -50,7 +48,6 @@ class _Job(NamedTuple):
     writes: list[Write]
     database: DatabaseCopy
     postgres: postgres.PostgresServer | None
-    start_s: int
 
 
 @dataclass(slots=True)
@@ -65,7 +62,6 @@ class _Pending:
     requests: list[Request]
     claim: tuple[str, str]
     children: list[Child[Checked]]
-    start_s: int
 
 
 class Scheduler:
@@ -123,28 +119,26 @@ class Scheduler:
 
     def _on_request_end(self, request: Request) -> None:
         early_child, self._early_child = self._early_child, None
-        try:
-            replay = self._plan_single(request)
-            if replay is not None and early_child is not None:
-                replay.children.append(early_child)
-                early_child = None
-        finally:
-            if early_child is not None:
-                early_child.close()
-        if request.copies and not request.problem and request.status < 500:
-            self._plan_pair(request)
-            self._previous = request
+        if request.writes and request.status >= 500:
+            request.problem = request.problem or "it failed in the test"
+        if request.writes and not request.problem:
+            with self._recorder.guarded(request):
+                replay = self._plan_single(request)
+                if replay is not None and early_child is not None:
+                    replay.children.append(early_child)
+                    early_child = None
+                self._plan_pair(request)
+                self._previous = request
+        if early_child is not None:
+            early_child.close()
+        # A write may have been attributed to an overlapping request, or be one that the hooks cannot see.
+        is_write_likely = not request.has_safe_method and not request.is_refused
+        if request.problem and (request.writes or is_write_likely):
+            self._note_unchecked(request, request.problem)
+        elif not request.writes and is_write_likely:
+            self._note_unchecked(request, "no write was seen")
 
     def _plan_single(self, request: Request) -> _Pending | None:
-        if not request.writes and not request.problem:
-            if not request.has_safe_method and not request.is_refused:
-                self._note_unchecked(request, "no write was seen")
-            return None
-        if not request.writes and request.has_safe_method:
-            return None
-        if request.problem or request.status >= 500:
-            self._note_unchecked(request, request.problem or "it failed in the test")
-            return None
         if not request.is_refused:
             self._early_forks_left[request.shape] = 0
         claim = request.endpoint, request.kind
@@ -173,8 +167,7 @@ class Scheduler:
                 self._unchecked.append(Result(self._test, [previous.endpoint, request.endpoint], reason=reason))
 
     def _add_pending(self, requests: list[Request], claim: tuple[str, str]) -> _Pending:
-        # The test's own idea of the time, which it may have frozen. The next whole second is after all of its rows.
-        replay = _Pending(requests, claim, [self._fork(requests)], math.floor(time.time()) + 1)
+        replay = _Pending(requests, claim, [self._fork(requests)])
         self._pending.append(replay)
         return replay
 
@@ -197,7 +190,7 @@ class Scheduler:
         self._recorder.is_on = False
         last = replace(requests[-1], status=job.status, route=job.route, body=job.body, writes=job.writes)
         both = [requests[0], last] if len(requests) == 2 else [last, last]
-        return simulation.check(both, job.database, job.postgres, job.start_s, self._drivers, parent)
+        return simulation.check(both, job.database, job.postgres, self._drivers, parent)
 
     # -- between tests ------------------------------------------------------------------------------------------------
 
@@ -211,6 +204,8 @@ class Scheduler:
         except NotChecked as error:
             result.reason = str(error)
             self._on_failure(replay, error)
+        except OSError as error:  # such as a full disk, which must not end the test run
+            result.reason = f"the replay failed: {error}"
         result.cpu_s = sum(child.cpu_s for child in replay.children)
         self._learn_preambles(result)
         return result
@@ -218,7 +213,7 @@ class Scheduler:
     def _run_children(self, replay: _Pending) -> Checked:
         first, last = replay.requests[0], replay.requests[-1]
         server = _postgres_server() if isinstance(first.copies[0], PostgresCopy) else None
-        job = _Job(last.status, last.route, last.body, last.writes, first.copies[0], server, replay.start_s)
+        job = _Job(last.status, last.route, last.body, last.writes, first.copies[0], server)
         late_child, *early_children = replay.children
         late_job = job
         if len(first.copies) > 1 and first is last:

@@ -126,6 +126,23 @@ def test_tests_keep_their_own_trace_of_statements_and_their_mocks_calls(tmp_path
     assert check(tmp_path, shop=app, test_shop=tests).titles == ["error: race in POST /likes"]
 
 
+def test_mocked_clock_keeps_its_values_for_the_test(tmp_path):
+    tests = (
+        SHOP_TESTS
+        + """
+def test_clock(monkeypatch):
+    import time
+    values = iter([1.8e9])
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: next(values))
+        app.test_client().post("/stock/rope/take")
+        assert time.time() == 1.8e9
+"""
+    )
+
+    assert check(tmp_path, "-k clock", shop=SHOP, test_shop=tests).titles == ["error: race in POST /stock/<item>/take"]
+
+
 def test_request_that_uses_up_a_value_in_memory_is_replayed_from_before_it(tmp_path):
     app = SHOP.replace("def take(item):", "def take(item):\n    if not NONCES.pop(item, None): return '', 403")
 

@@ -45,7 +45,7 @@ class PostgresReader:
 
     def copy(self, query: Callable[[str], str], *, is_in_transaction: bool) -> PostgresCopy:
         """Copy the database with `query`, which returns a statement's value. Raises NotChecked if it is too large."""
-        queries = self._in_savepoint() if is_in_transaction else self._read()
+        queries = self._read_and_roll_back(is_in_transaction)
         try:
             sql = next(queries)
             while True:
@@ -61,7 +61,7 @@ class PostgresReader:
 
     async def acopy(self, query: Callable[[str], Awaitable[str]], *, is_in_transaction: bool) -> PostgresCopy:
         """The async form of `copy`."""
-        queries = self._in_savepoint() if is_in_transaction else self._read()
+        queries = self._read_and_roll_back(is_in_transaction)
         try:
             sql = next(queries)
             while True:
@@ -75,16 +75,17 @@ class PostgresReader:
             copy: PostgresCopy = stop.value
             return copy
 
-    def _in_savepoint(self) -> _Queries:
+    def _read_and_roll_back(self, is_in_transaction: bool) -> _Queries:
         """Keep a failed query from aborting the test's transaction. The rollback also releases the queries' locks."""
-        yield "SAVEPOINT palm_copy"
+        yield "SAVEPOINT palm_copy" if is_in_transaction else "BEGIN"
         try:
             # Another connection of the test may hold a lock that it releases only after this request.
             yield "SET LOCAL lock_timeout = '1s'"
             return (yield from self._read())
         finally:
-            yield "ROLLBACK TO SAVEPOINT palm_copy"
-            yield "RELEASE SAVEPOINT palm_copy"
+            yield "ROLLBACK TO SAVEPOINT palm_copy" if is_in_transaction else "ROLLBACK"
+            if is_in_transaction:
+                yield "RELEASE SAVEPOINT palm_copy"
 
     def _read(self) -> _Queries:
         size_bytes, version = json.loads((yield postgres_catalog.STATE))

@@ -123,12 +123,11 @@ class Clients:
             if stream is None:
                 return
             if type(stream).__name__ == "FakePayload":  # Django's cannot seek
-                stream = copy.deepcopy(stream)
-                request.body = stream.read()
-                return
-            start = stream.tell()
-            request.body = stream.read(MAX_BODY_BYTES + 1)
-            stream.seek(start, io.SEEK_SET)
+                request.body = copy.deepcopy(stream).read()
+            else:
+                start = stream.tell()
+                request.body = stream.read(MAX_BODY_BYTES + 1)
+                stream.seek(start, io.SEEK_SET)
             _check_size(request)
 
     # -- ASGI ---------------------------------------------------------------------------------------------------------

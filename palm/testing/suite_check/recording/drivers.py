@@ -22,6 +22,7 @@ from palm.testing.suite_check.results import NotChecked
 
 _CONNECT_ARGUMENTS = ("timeout", "detect_types", "isolation_level", "check_same_thread", "factory")
 _ASYNCPG_METHODS = ("execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval")
+_IDLE, _STATEMENT_IS_RUNNING = 0, 1  # two of libpq's transaction statuses
 _SUPPORTED = frozenset({"psycopg", "psycopg2", "asyncpg", "pysqlite", "aiosqlite", "postgresql", "sqlite"})
 """The names that SQLAlchemy has for these drivers, and Django for their databases."""
 
@@ -147,7 +148,9 @@ class Drivers:
                     return str(plain.fetchone()[0]) if plain.description else ""
 
             if self._recorder.current is not None and not connection.closed:
-                self._on_postgres(_text_of(statement, connection), connection.info, query)
+                # psycopg2 would begin a transaction for the copy's first query, just as it will for this statement.
+                text = _text_of(statement, connection)
+                self._on_postgres(text, connection.info, query, begins_transaction=not connection.autocommit)
 
         class Cursor(extensions.cursor):  # type: ignore[misc, name-defined]  # psycopg2 has no types
             execute = _calling_first(on_statement, extensions.cursor.execute)
@@ -165,11 +168,16 @@ class Drivers:
 
         module._connect = connect
 
-    def _on_postgres(self, sql: str, info: Any, query: Callable[[str], str]) -> None:
+    def _on_postgres(
+        self, sql: str, info: Any, query: Callable[[str], str], *, begins_transaction: bool = False
+    ) -> None:
         request = self._recorder.on_statement(sql, (info.host, info.port, info.dbname))
         if request is not None:
             with self._recorder.copying(request):
-                request.copies.append(self._postgres.copy(query, is_in_transaction=bool(info.transaction_status)))
+                if info.transaction_status == _STATEMENT_IS_RUNNING:  # a query now would discard its result
+                    raise NotChecked("it uses one connection for several statements at once")
+                is_in_transaction = begins_transaction or info.transaction_status != _IDLE
+                request.copies.append(self._postgres.copy(query, is_in_transaction=is_in_transaction))
 
     def _patch_asyncpg(self, module: Any) -> None:
         real_fetchval = module.Connection.fetchval

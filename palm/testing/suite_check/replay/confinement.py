@@ -13,6 +13,7 @@ import sqlite3
 import sys
 import tempfile
 import threading
+import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
@@ -44,6 +45,7 @@ class Parent:
     """A child's connection to its parent. Creating it cuts the child off from all other descriptors.
 
     Attributes:
+        forked_at_s: The time of the fork, as the test saw it.
         folder: The only folder whose files the child may change without a backup.
         refusal: The first thing that the child was not allowed to do, even if the application caught the error.
     """
@@ -53,6 +55,7 @@ class Parent:
         self._lock = threading.Lock()
         self.folder = self.refusal = ""
         _drop_descriptors(keep=(incoming.fileno(), outgoing.fileno()))
+        self.forked_at_s = _time_of_test()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGALRM, signal.SIGCHLD):
             signal.signal(number, signal.SIG_DFL)
         # At once, because a library's handler for forks may have started a thread that sends its telemetry.
@@ -118,6 +121,14 @@ def deny_attach(action: int, name: str | None, *others: object) -> int:
     """An SQLite authorizer that refuses `ATTACH` and `VACUUM INTO`, which open files from C."""
     is_file = action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:")
     return sqlite3.SQLITE_DENY if is_file else sqlite3.SQLITE_OK
+
+
+def _time_of_test() -> float:
+    """Read the clock, which the test may have frozen. In the parent, that could use up the values of a mock."""
+    with suppress(Exception):  # such a mock has run out
+        if isinstance(now := time.time(), int | float):
+            return now
+    return time.clock_gettime(time.CLOCK_REALTIME)
 
 
 def _is_own(path: str) -> bool:

@@ -17,8 +17,8 @@ from palm.testing.checker.outcomes import Difference
 from palm.testing.checker.state import Fact
 from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW
 from palm.testing.suite_check.recording.requests import Request
-from palm.testing.suite_check.replay.redaction import Redaction
-from palm.testing.suite_check.replay.runs import Answer, site_of
+from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED, Redaction
+from palm.testing.suite_check.replay.runs import Answer
 from palm.testing.suite_check.replay.verdicts import ERRORS, LOST, NEW_500, Verdict
 from palm.testing.suite_check.results import Finding
 
@@ -26,6 +26,10 @@ MAX_NAMED_COLUMNS = 3
 
 _ONE_TRANSACTION = "Make these writes in one transaction."
 _ONE_LOCK_ORDER = "Lock rows in the same order in every request."
+_BEGIN_IMMEDIATE = (
+    "SQLite says `database is locked` if two transactions read and then write. Start them with `BEGIN IMMEDIATE`, "
+    "which in Django is the option `transaction_mode`. PostgreSQL does not have this problem."
+)
 _UNIQUE = "Let a unique constraint decide which request inserts the row, and handle its error (or use `ON CONFLICT`)."
 _ATOMIC_UPDATE = (
     "Compute and check the value in the UPDATE itself, as in `SET n = n - 1 WHERE n > 0`, or lock the row when you "
@@ -52,7 +56,8 @@ def finding_of(verdict: Verdict, requests: Sequence[Request]) -> Finding:
         sentences, rows = _describe_outcome(verdict, gap, "These two requests" if is_pair else "Two such requests")
         advice = _advice_for(verdict, race)
     lines = [*wrapped(sentences), *rows, *wrapped([*_describe_cause(verdict, race), advice])]
-    cause = _cause_of(verdict, race, requests, tables)
+    # One setting fixes this for all endpoints, so it is one cause.
+    cause = "sqlite:locked" if _is_locked_out(verdict) else _cause_of(verdict, race, requests, tables)
     is_error = verdict.kind in ERRORS
     rank = ERRORS.index(verdict.kind) if is_error else len(ERRORS)
     write = None if race is None else race.write.source
@@ -148,16 +153,24 @@ def _describe_cause(verdict: Verdict, race: Race | None) -> list[str]:
 def _is_symmetric(race: Race) -> bool:
     """Whether two equal requests raced on the same two lines, which then say all that there is to say."""
     _, write, rival = race.lines()
-    return race.call.payload == race.other.payload and write == rival and site_of(race.write) == site_of(race.rival)
+    return race.call.payload == race.other.payload and write == rival
 
 
 def _advice_for(verdict: Verdict, race: Race | None) -> str:
+    if _is_locked_out(verdict):
+        return _BEGIN_IMMEDIATE
     if race_sentences(verdict.run.timeline.executions, []):  # which describe a deadlock
         return _ONE_LOCK_ORDER
     has_extra_row = any(fact.kind == NEW for fact in verdict.difference.extra) and not verdict.difference.missing
     if has_extra_row if race is None else _is_insert(race.write):
         return _UNIQUE
     return _LOCK_OR_HANDLE if verdict.kind == NEW_500 else _ATOMIC_UPDATE
+
+
+def _is_locked_out(verdict: Verdict) -> bool:
+    """Whether SQLite has refused to let a transaction write, because it began by reading."""
+    failed = [step for step in verdict.run.timeline.steps if step.kind == "sqlite" and _has_failed(step)]
+    return verdict.kind == NEW_500 and any(step.outcome.endswith(DATABASE_IS_LOCKED) for step in failed)
 
 
 def _cause_of(verdict: Verdict, race: Race | None, requests: Sequence[Request], tables: list[str]) -> str:

@@ -16,6 +16,7 @@ from palm.testing.checker.calls import leaves, parse
 from palm.testing.checker.state import Fact
 from palm.testing.suite_check.recording.requests import Request
 
+DATABASE_IS_LOCKED = "database is locked"
 MIN_SECRET_CHARACTERS = 4
 """Shorter values are shown, such as the 3 in a column `passengers`."""
 
@@ -27,7 +28,10 @@ _WORD = r"(?:[A-Z]?[a-z]{1,13}|[A-Z]{1,14}|<\w+>)"
 _PLAIN = re.compile(rf"-?\d{{1,12}}(\.\d+)?|({_WORD}[ _]){{0,2}}{_WORD}")
 _LITERAL = re.compile(r"'((?:[^']|'')*)'?")
 _FORM_PART = re.compile(r'name="([^"]*)"\r\n(?:[^\r]+\r\n)*\r\n([^\r]*)')
-_ROW_COUNT = re.compile(r"\d+ rows?(, committed)?|[A-Z ]+[\d ]*|raised \w+|error: [a-z ]+")
+_PLAIN_OUTCOME = re.compile(
+    rf"\d+ rows?(, committed)?|[A-Z ]+[\d ]*|raised \w+(: {DATABASE_IS_LOCKED})?|error: [a-z ]+"
+)
+"""The start of a statement's outcome, before an error message can quote a value."""
 
 
 class Redaction:
@@ -70,7 +74,7 @@ class Redaction:
         else:
             operation, _, rest = step.description.partition(" ")
             step.description = f"{step.kind} {operation} {self._value(rest.partition(' ')[0])}".strip()
-        known = _ROW_COUNT.match(step.outcome)
+        known = _PLAIN_OUTCOME.match(step.outcome)
         step.outcome = known[0].strip() if known and step.statements else ""
         step.waited_for = [holder.partition(", whose")[0] for holder in step.waited_for]
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import re
+from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -72,10 +73,29 @@ def writes_of(step: Step) -> list[Write]:
     return [write for sql, _ in step.statements for write in writes_in(sql)]
 
 
-def site_of(step: Step) -> Hashable:
-    """Return a key for a statement that is the same in every run. Its number is not, because the first fills caches."""
-    start = _STATEMENT_START.match(step.description)
-    return step.source, start and start[0]
+class Moment(NamedTuple):
+    """Identifies a statement in every run. Its number would not, because the first run also fills caches.
+
+    Attributes:
+        place: The application's lines that led to the statement, and the start of its SQL.
+        repetition: How many statements of the request had that place before.
+    """
+
+    place: Hashable
+    repetition: int
+
+
+class Moments:
+    """Names the statements of one request. It must see them all, in order."""
+
+    def __init__(self) -> None:
+        self._seen = Counter[Hashable]()
+
+    def of(self, step: Step) -> Moment:
+        start = _STATEMENT_START.match(step.description)
+        place = step.source, step.site and step.site.lines, start and start[0]
+        self._seen[place] += 1
+        return Moment(place, self._seen[place] - 1)
 
 
 class Commits:
@@ -138,11 +158,12 @@ class Runs:
 
         return self._run(send, lambda run, step, phase: None)
 
-    def overlapped(self, order: Sequence[int], site: Hashable, hold_ns: int) -> Run:
-        """Hold the first request before its statement at `site`, and send the second meanwhile."""
+    def overlapped(self, order: Sequence[int], moment: Moment, hold_ns: int) -> Run:
+        """Hold the first request before one of its statements, and send the second meanwhile."""
+        moments = Moments()
 
         def hold(run: Run, step: Step, phase: Phase) -> Fault | None:
-            return Delay(hold_ns) if phase == "before" and site_of(step) == site else None
+            return Delay(hold_ns) if phase == "before" and moments.of(step) == moment else None
 
         async def send(run: Run) -> None:
             first = asyncio.ensure_future(self._send(run, order[0]))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gc
+import math
 import shutil
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -44,7 +46,6 @@ def check(
     requests: Sequence[Request],
     database: DatabaseCopy,
     postgres: PostgresServer | None,
-    start_s: int,
     drivers: Drivers,
     parent: Parent,
 ) -> Checked:
@@ -75,29 +76,31 @@ def check(
         files.reset()
         parent.begin_run()
 
+    start_s = math.floor(parent.forked_at_s) + 1  # after the times in all of the test's rows and tokens
     runs = Runs(sim, requests, database, stand_ins, start_s, on_new_run)
     sim.real_io.stop_following_calls()
-    try:
-        judge = _judge_of(runs, requests)
-    except ReplayDiffers as error:
-        refusals = [call.reason.partition(":")[0] for call in refused_in(sim.cluster.world.kernel)]
-        cause = next(filter(None, (*refusals, parent.refusal)), "")
-        raise ReplayDiffers(f"{error}: {cause}" if cause else str(error)) from None
+    judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
     findings = [finding_of(verdict, requests) for verdict in list(judge.verdicts())]
     return Checked(findings, judge.gaps)
 
 
-def _judge_of(runs: Runs, requests: Sequence[Request]) -> Judge:
+def _judge_of(runs: Runs, requests: Sequence[Request], first_refusal: Callable[[], str]) -> Judge:
     try:
         return Judge(runs, requests)
-    except ReplayDiffers:
-        if not requests[0].is_asgi:
-            raise
+    except ReplayDiffers as error:
+        reason = ": ".join(filter(None, (str(error), first_refusal())))
+    if requests[0].is_asgi:
         # A test can run a lifespan in ways that the recorder does not see, or replace what it has created.
         runs.runs_lifespan = not runs.runs_lifespan
         with suppress(ReplayDiffers):
             return Judge(runs, requests)
-        raise
+    raise ReplayDiffers(reason)
+
+
+def _first_refusal(sim: Simulation, parent: Parent) -> str:
+    """Return the first thing that the application was not allowed to do, without the advice for simulated tests."""
+    refusals = [call.reason.partition(":")[0] for call in refused_in(sim.cluster.world.kernel)]
+    return refusals[0] if refusals else parent.refusal
 
 
 def _check_isolation(sim: Simulation) -> None:

@@ -126,10 +126,13 @@ class StandIns:
     # -- SQLAlchemy ---------------------------------------------------------------------------------------------------
 
     def _change_engine(self, engine: Any) -> None:
-        self._has_async_engine |= engine.dialect.is_async
+        self._has_async_engine |= getattr(engine.dialect, "is_async", False)
         if not has_own_pool(engine):
             # The database is a file now, so each process can have its own pool. Connecting does not read the URL.
-            engine.url = engine.url.set(database="replay")
+            if hasattr(engine.url, "set"):
+                engine.url = engine.url.set(database="replay")
+            else:  # before SQLAlchemy 1.4
+                engine.url.database = "replay"
 
     def _change_session(self, old: Any) -> None:
         kind, base = type(old), sys.modules["sqlalchemy.orm.session"].Session
@@ -156,11 +159,14 @@ class StandIns:
         except sqlite3.ProgrammingError:  # it is closed
             return
         database, options = old.palm_database, old.palm_options
+        checks_foreign_keys = 0
         with suppress(sqlite3.ProgrammingError):  # it belongs to another thread, and so cannot be used here
+            [(checks_foreign_keys,)] = sqlite3.Cursor(old).execute("PRAGMA foreign_keys")
             old.set_authorizer(lambda *args: sqlite3.SQLITE_DENY)  # for its cursors, which would use the test's file
 
         def open_connection() -> Any:
             connection = sqlite3.connect(database, **options | {"check_same_thread": False})
+            connection.execute(f"PRAGMA foreign_keys = {checks_foreign_keys}")
             for name, value in settings.items():
                 setattr(connection, name, value)
             return connection

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from palm.sim.timeline.model import Step
@@ -14,7 +14,7 @@ from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import Fact
 from palm.testing.suite_check.databases.rows import DELETED
 from palm.testing.suite_check.recording.requests import Request
-from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Run, Runs, site_of, writes_of
+from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
 
 RACE, BOTH_ACCEPTED, NEW_500 = "race", "double success", "new 500"
@@ -22,7 +22,7 @@ HISTORY, OTHER_STATUS, DELETED_TWICE, LOST = "history race", "new status", "doub
 ERRORS = (RACE, BOTH_ACCEPTED, NEW_500)
 """The kinds of error, in the order of the report. The other kinds are questions."""
 
-MAX_HELD_WRITES, MAX_KILLS = 8, 8
+MAX_OVERLAPS, MAX_KILLS = 10, 8
 MIN_OVERLAPS = 4
 """If a request has fewer writes, it is also held before its reads, up to this number of runs."""
 MIN_HOLD_NS = 20_000_000
@@ -33,6 +33,7 @@ CONFIRMING_TWINS_LATE_S = (0.11, 2.63)
 _BOTH_ORDERS = ((0, 1), (1, 0))
 _PARTIAL_ORDERS = ((0,), (1,), ())
 _TRANSACTION_CONTROL = re.compile(r"(?i)(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|SET)\b[^;]*;?")
+_EXCLUSIVE_BEGIN = re.compile(r"(?i)BEGIN (IMMEDIATE|EXCLUSIVE)")
 _HISTORY_TABLE = re.compile(r"_versions?$|histor|audit|(^|_)logs?$|^django_session$")
 
 Order = tuple[int, ...]
@@ -83,29 +84,30 @@ class Judge:
         for order, serial in self._serial_runs.items():
             spans = [call.ended_ns - call.began_ns for call in serial.timeline.executions if call.ended_ns]
             hold_ns = MIN_HOLD_NS + 2 * max(spans, default=0)
-            for site in self._sites_to_hold(serial.statements(0)):
-                run = self._runs.overlapped(order, site, hold_ns)
-                if (verdict := self._judge_overlap(run)) is not None:
+            for moment in self._moments_to_hold(serial.statements(0)):
+                run = self._runs.overlapped(order, moment, hold_ns)
+                if run.fault_step is None:
+                    self._note_gap("its statements vary from run to run, so some overlaps were not tried")
+                elif (verdict := self._judge_overlap(run)) is not None:
                     yield verdict
         if not self._is_pair:
             yield from self._try_kills()
 
     # -- overlaps -----------------------------------------------------------------------------------------------------
 
-    def _sites_to_hold(self, statements: list[Step]) -> list[Hashable]:
-        """Return the writes, each line once, and then the last reads."""
-        work = [step for step in statements if not _TRANSACTION_CONTROL.fullmatch(step.description)]
+    def _moments_to_hold(self, statements: list[Step]) -> list[Moment]:
+        """Return the writes and then the last reads. A statement in a loop counts twice at most."""
+        steps = dict(zip(map(Moments().of, statements), statements, strict=True))
+        work = [moment for moment, step in steps.items() if not _TRANSACTION_CONTROL.fullmatch(step.description)]
+        # `BEGIN IMMEDIATE` keeps the other request out until the commit, so that is the last chance for it to run.
+        locks = [moment for moment, step in steps.items() if _EXCLUSIVE_BEGIN.match(step.description)]
         # Holding a request before its first statement only gives the other serial order.
-        sites = list(dict.fromkeys(map(site_of, work)))[1:]
-        writing = {site_of(step) for step in work if step.writes}
-        writes = [site for site in sites if site in writing]
-        if len(writes) > MAX_HELD_WRITES:
-            self.gaps.append(f"it was held before only {MAX_HELD_WRITES} of its {len(writes)} writes")
-            return writes[:MAX_HELD_WRITES]
-        # `BEGIN IMMEDIATE` keeps the other request out until the commit, so what matters is a read before it.
-        locks = [site_of(step) for step in statements[1:] if re.match(r"(?i)BEGIN (IMM|EXCL)", step.description)]
-        chosen = list(dict.fromkeys([*locks, *writes]))
-        reads = [site for site in reversed(sites) if site not in writing]
+        writes = [moment for moment in (*locks, *work[1:]) if steps[moment].writes]
+        reads = [moment for moment in reversed(work[1:]) if not steps[moment].writes and not moment.repetition]
+        first_writes = [moment for moment in writes if moment.repetition == 0]
+        if len(first_writes) > MAX_OVERLAPS:
+            self._note_gap(f"it was held before only {MAX_OVERLAPS} of its {len(first_writes)} writes")
+        chosen = [*first_writes, *(moment for moment in writes if moment.repetition == 1)][:MAX_OVERLAPS]
         return chosen if self._is_pair else chosen + reads[: max(0, MIN_OVERLAPS - len(chosen))]
 
     def _judge_overlap(self, run: Run) -> Verdict | None:
@@ -171,8 +173,11 @@ class Judge:
         hidden = {fact.place.lower() for fact in run.facts if self._masks.hides(fact)}
         for race in plausible_races(run.timeline.executions) if hidden else ():
             for table in hidden.intersection(target.name for target in targets_of(race.write)):
-                gap = f"two requests raced on {table}, whose values differ in every run"
-                self.gaps += [] if gap in self.gaps else [gap]
+                self._note_gap(f"two requests raced on {table}, whose values differ in every run")
+
+    def _note_gap(self, text: str) -> None:
+        if text not in self.gaps:
+            self.gaps.append(text)
 
     # -- kills --------------------------------------------------------------------------------------------------------
 
@@ -180,7 +185,7 @@ class Judge:
         """A state between two commits is wrong only if sending the request again does not repair it."""
         early_commits = sum(map(Commits().is_commit, self._serial_runs[0, 1].statements(0))) - 1
         if early_commits > MAX_KILLS:
-            self.gaps.append(f"it was killed after only {MAX_KILLS} of its {early_commits + 1} commits")
+            self._note_gap(f"it was killed after only {MAX_KILLS} of its {early_commits + 1} commits")
         for commit in range(1, min(early_commits, MAX_KILLS) + 1):
             run = self._runs.killed(commit)
             if self._has_lost_rows(run):
@@ -256,7 +261,7 @@ def _is_refusal(answer: Answer) -> bool:
 
 
 def _is_alike(answer: Answer, other: Answer) -> bool:
-    return answer == other or (_is_refusal(answer) and _is_refusal(other))
+    return answer.status == other.status or (_is_refusal(answer) and _is_refusal(other))
 
 
 def _is_history(tables: set[str]) -> bool:
