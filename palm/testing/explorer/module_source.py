@@ -44,7 +44,12 @@ def source_of(module: str) -> str:
 
 
 def statements(module: str) -> list[ast.stmt]:
-    return _statements_in(source_of(module))
+    return statements_in(source_of(module))
+
+
+@cache
+def statements_in(file: str) -> list[ast.stmt]:
+    return _parse(file).body
 
 
 def imports(module: str) -> list[Import]:
@@ -65,7 +70,7 @@ def used_by_definition(module: str, name: str) -> Uses:
 
 @cache
 def _used_by_tests_in(file: str) -> Uses:
-    return _used_by(list(filter(_is_test_code, _statements_in(file))))
+    return _used_by(list(filter(_is_test_code, statements_in(file))))
 
 
 @cache
@@ -101,7 +106,7 @@ def _is_test_code(node: ast.stmt) -> bool:
 @cache
 def _definitions_in(file: str) -> dict[str, list[ast.stmt]]:
     definitions: dict[str, list[ast.stmt]] = {}
-    for statement in _statements_in(file):
+    for statement in statements_in(file):
         for name in _defined_by(statement):
             definitions.setdefault(name, []).append(statement)
     return definitions
@@ -136,11 +141,6 @@ def _nested_statements(tree: ast.Module) -> Iterator[ast.AST]:
         yield node
         for block in ("body", "handlers", "orelse", "finalbody", "cases"):
             nodes += getattr(node, block, ())
-
-
-@cache
-def _statements_in(file: str) -> list[ast.stmt]:
-    return _parse(file).body
 
 
 def _parse(file: str) -> ast.Module:

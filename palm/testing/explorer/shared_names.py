@@ -41,12 +41,18 @@ class Mention(NamedTuple):
 
 
 class SharedNames:
-    """The variables that the modules `tests` and the `test_classes` name."""
+    """The variables that the modules `tests` and the `test_classes` name.
 
-    def __init__(self, tests: Sequence[str], test_classes: Sequence[type], serves_web: bool) -> None:
+    If a web test `shares_models`, Django's models count as any other class.
+    """
+
+    def __init__(
+        self, tests: Sequence[str], test_classes: Sequence[type], serves_web: bool, *, shares_models: bool = False
+    ) -> None:
         self._tests = tests
         self._test_classes = test_classes
         self._serves_web = serves_web
+        self._shares_models = shares_models
         nodes = [node for module in tests if serves_web for node in statements(module)]
         self._applications = application_names(
             nodes, [getattr(sys.modules.get(name), "__dict__", {}) for name in tests]
@@ -110,7 +116,9 @@ class SharedNames:
     def _shares_nothing(self, name: str, value: object) -> bool:
         if not self._serves_web:
             return False
-        return is_application(value) or is_django_model(value) or (name in self._applications and callable(value))
+        if is_django_model(value):
+            return not self._shares_models
+        return is_application(value) or (name in self._applications and callable(value))
 
     def _follow_definition(self, module: str, name: str, mention: Mention) -> Iterator[tuple[str, str, Mention]]:
         indirect = mention._replace(is_direct=False)

@@ -1,4 +1,4 @@
-"""Finds out whether a test calls `serve_web`, and with which application, by reading its code.
+"""Finds out whether a test calls `serve_web`, and with which arguments, by reading its code.
 
 `explore` decides which globals are shared before the test first runs, and the rules differ for such a test.
 """
@@ -14,6 +14,7 @@ from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class
+from palm.testing.explorer.module_source import statements_in
 
 _METHOD = "serve_web"
 _APPLICATION_PARAMETERS = ("app", "application", "asgi_app", "wsgi_app")
@@ -21,6 +22,32 @@ _APPLICATION_PARAMETERS = ("app", "application", "asgi_app", "wsgi_app")
 
 def calls_serve_web(test_code: Iterable[object]) -> bool:
     """Return whether these functions and classes, or any of the user's that they name, mention `serve_web`."""
+    return any(_callers_of_serve_web(test_code))
+
+
+def serves_one_plain_process(test_code: Iterable[object]) -> bool:
+    """Return whether this code calls `serve_web`, and plainly never with several instances or with `realistic`."""
+    calls = [call for code in _callers_of_serve_web(test_code) for call in _calls_in(code)]
+    return bool(calls) and all(_is_plain(keyword) for call in calls for keyword in call.keywords)
+
+
+def _calls_in(code: CodeType) -> Iterator[ast.Call]:
+    """Yield the calls of `serve_web` in the source of a function."""
+    for node in (node for statement in statements_in(code.co_filename) for node in ast.walk(statement)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            first_line = min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
+            if first_line == code.co_firstlineno:
+                calls = (inner for inner in ast.walk(node) if isinstance(inner, ast.Call))
+                yield from (call for call in calls if getattr(call.func, "attr", "") == _METHOD)
+
+
+def _is_plain(keyword: ast.keyword) -> bool:
+    if keyword.arg not in ("instances", "realistic", None):  # None stands for `**options`
+        return True
+    return ast.unparse(keyword) in ("instances=1", "realistic=False")
+
+
+def _callers_of_serve_web(test_code: Iterable[object]) -> Iterator[CodeType]:
     pending: list[Any] = list(test_code)
     seen: set[int] = set()
     for value in pending:
@@ -33,7 +60,7 @@ def calls_serve_web(test_code: Iterable[object]) -> bool:
             if is_user_file(value.__code__.co_filename):
                 variables, attributes = _names_in(value.__code__)
                 if _METHOD in attributes:
-                    return True
+                    yield value.__code__
                 pending += _named_by(value, variables, attributes)
         elif kind in (MethodType, staticmethod, classmethod):
             pending.append(value.__func__)
@@ -41,7 +68,6 @@ def calls_serve_web(test_code: Iterable[object]) -> bool:
             pending += [*vars(value).values(), *value.__bases__] if is_users_class(value) else []
         elif has_users_class(value):
             pending.append(kind)
-    return False
 
 
 def _closure_of(function: FunctionType) -> Iterator[object]:

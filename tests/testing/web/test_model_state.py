@@ -82,3 +82,36 @@ def test_only_the_attribute_that_the_test_names_is_shared(tmp_path, model, menti
     assert ended.returncode == 0, ended.stdout + ended.stderr
     (note,) = [line for line in ended.stdout.splitlines() if line.startswith("note: the application changed")]
     assert "`shop.Item.named`, which all processes share because of test_shop.py:7" in note
+
+
+ONE_PROCESS = """
+import shop
+from palm.testing import explore
+
+def increases(web):
+    client = web.client()
+    before = client.get("/").json()
+    shop.Item.visit()
+    return [new - old for old, new in zip(before, client.get("/").json())]
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_default(sim):
+    assert increases(sim.serve_web(shop.app)) == [2] * 6
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_one_instance(sim):
+    assert increases(sim.serve_web(shop.app, name="shop", instances=1)) == [2] * 6
+
+@explore(budget_s=0.01, faults=["delay"])
+def test_realistic(sim):
+    assert increases(sim.serve_web(shop.app, realistic=True))[3] == 1
+"""
+
+
+def test_a_single_process_shares_the_models_with_the_test_unless_it_is_realistic(tmp_path):
+    """A cache that `save` empties is correct with one process, and the test may be the one that saves."""
+    source = f"from functools import lru_cache\nin_module = []\n{DJANGO_MODEL}{BODY}{APPLICATION}"
+    (tmp_path / "shop.py").write_text(source)
+    (tmp_path / "test_shop.py").write_text(ONE_PROCESS)
+    ended = command(tmp_path, "pytest")
+    assert ended.returncode == 0 and "3 passed" in ended.stdout, ended.stdout + ended.stderr

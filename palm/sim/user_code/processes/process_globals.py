@@ -64,13 +64,19 @@ class Sharing(NamedTuple):
 class ProcessGlobals:
     """The state of the user's modules in each simulated process. Code outside these processes uses the key None.
 
-    If the test `serves_web`, web applications are left out, because each gets an `ApplicationState`.
+    If the test `serves_web`, web applications are left out, because each gets an `ApplicationState`. Each process
+    then also has its own data in the classes of ORM models, unless it `shares_models`.
     """
 
     def __init__(
-        self, sharing: Callable[[ModuleType | type], Sharing] = lambda holder: Sharing(), *, serves_web: bool = False
+        self,
+        sharing: Callable[[ModuleType | type], Sharing] = lambda holder: Sharing(),
+        *,
+        serves_web: bool = False,
+        shares_models: bool = False,
     ) -> None:
         self.serves_web = serves_web
+        self._separates_models = serves_web and not shares_models
         self.parts: list[Part] = []
         self.sharings: list[tuple[ModuleType | type, Sharing]] = []
         self.before_switch: Callable[[object], None] = lambda leaving: None
@@ -98,7 +104,7 @@ class ProcessGlobals:
         process = self._current
         self.switch_to(None)
         classes = {id(kind): kind for module in new for kind in _classes_of(module)}.values()
-        models = {kind: None for kind in classes if self.serves_web and is_model(kind)}
+        models = {kind: None for kind in classes if self._separates_models and is_model(kind)}
         plain_classes = [kind for kind in classes if _is_plain_class(kind) and kind not in models]
         self._plain_classes += plain_classes
         holders: list[ModuleType | type] = [*new, *plain_classes, *models]
