@@ -175,7 +175,7 @@ def embed(session: nox.Session) -> None:
     """Run examples/embed with its real model. `long` skips this test, because torch takes gigabytes."""
     prepare(session)
     session.install("sentence-transformers")
-    session.run(*PYTEST, "-m", "long", "tests/test_embed_example.py", *session.posargs)
+    session.run(*PYTEST, "-m", "long", "tests/manual/test_embed_example.py", *session.posargs)
 
 
 @nox.session(tags=["release"])

@@ -16,9 +16,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 from palm import Client, Files, Query, Table
 from palm.process.palm_command import environment
 from palm.testing import Simulation
+from tests.manual.test_examples import EXAMPLES, load
 from tests.support import forked
 from tests.support.cluster import Cluster, wait_until
-from tests.test_examples import EXAMPLES, load
 
 
 def serve_sales(sim: Simulation) -> None:

@@ -18,9 +18,9 @@ from palm.connectors.files.sink.folder_layout import FolderLayout
 from palm.connectors.files.sink.type_conflicts import TypeCheck
 from palm.connectors.files.storage.locations import Location
 from palm.named_jobs.connector import JobContext
-from tests import test_docs
 from tests.connectors.lakes import open_lake
 from tests.connectors.test_failing_requests import running_store, s3  # noqa: F401  # fixtures
+from tests.manual import test_docs
 
 OTHER_FILE = "0a1b2c3d-400000000000.parquet"
 

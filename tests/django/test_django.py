@@ -134,7 +134,10 @@ def test_tests_reach_no_real_journal_from_an_import_a_migration_or_a_test(runner
 
 SLOW = "crashes or page_reads_few_rows or (aborts_its_running_statement and autocommit)"
 ON_BOTH_DATABASES = "only_if_its_transaction_commits or unique_task or journal_connection"
-"""In CI, SQLite gets only the tests of connections and transactions. `tests/test_guides.py` runs a worker on it."""
+"""In CI, SQLite gets only the tests of connections and transactions.
+
+`tests/manual/test_guides.py` runs a worker on it.
+"""
 
 
 @pytest.mark.parametrize(

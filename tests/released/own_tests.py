@@ -24,6 +24,7 @@ NOT_BEHAVIOUR = (
     *("bench", "browser", "budgets", "cluster", "core", "fuzz", "golden", "hosts", "languages", "released", "typing"),
     *("scenarios", "test_api.py", "test_deploy.py", "test_docs.py", "test_elsewhere.py", "test_house.py"),
     *("test_ci.py", "test_lock.py", "test_portability.py", "wire", "net/test_shortcuts.py"),
+    "manual/test_docs.py",  # `test_docs.py` up to 0.11.0
 )
 """The tests of the repository, of costs, of internals, and of other languages' libraries, which have their own."""
 

@@ -1,7 +1,7 @@
 """The rows that the manual's named jobs must write.
 
-A job whose rows all fail still writes a file, and a page cannot print every output. So `tests/test_docs.py` reads every
-sink of every job with another library, and a new recipe fails until its rows are listed here.
+A job whose rows all fail still writes a file, and a page cannot print every output. So `tests/manual/test_docs.py`
+reads every sink of every job with another library, and a new recipe fails until its rows are listed here.
 """
 
 from pathlib import Path

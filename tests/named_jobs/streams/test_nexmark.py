@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from palm.testing import Simulation
-from tests.test_examples import load
+from tests.manual.test_examples import load
 
 
 @pytest.mark.parametrize("query", [3, 4, 6, 9, 11])

@@ -1,6 +1,6 @@
 """The recipes of the manual give the right contents on real processes, and those for Beam and Spark at a real size.
 
-`tests/test_docs.py` checks the contents for each page's own small input, in the simulator.
+`tests/manual/test_docs.py` checks the contents for each page's own small input, in the simulator.
 """
 
 import ast
@@ -20,9 +20,9 @@ import pytest
 import palm
 from palm.runtime.user_code.queues.map_finishing import MAX_KEY_ROWS
 from palm.testing import Simulation
+from tests.manual.test_docs import ROOT, anchors, blocks, expected_values, run_examples
 from tests.support.cluster import cluster
 from tests.support.letters import Letters
-from tests.test_docs import ROOT, anchors, blocks, expected_values, run_examples
 
 HOW_TO = ROOT / "docs/how-to.md"
 BEAM = ROOT / "docs/from-beam-spark.md"

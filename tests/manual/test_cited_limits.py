@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 MARKER = re.compile(r"# Limit in\b")
 CITATION = re.compile(r'# Limit in (docs/[\w/-]+\.md): "((?:.*\n *# )*?.*)"$', re.MULTILINE)
 LINK = re.compile(r"\[([^\]]*)\]\([^)\s]+\)")

@@ -15,7 +15,7 @@ from examples.embed.search import embed_files, search
 from palm import Client
 from tests.support.cluster import cluster, wait_until
 
-SERVER = Path(__file__).parents[1] / "examples/embed/meaning.py"
+SERVER = Path(__file__).parents[2] / "examples/embed/meaning.py"
 SLOW_S = 600
 """Enough to load torch and the model on a busy machine."""
 

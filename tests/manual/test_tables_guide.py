@@ -19,9 +19,9 @@ from palm.errors import BadRequest
 from palm.process.palm_command import environment
 from palm.testing import Simulation
 from tests.connectors.table_servers import Tables
+from tests.manual.test_docs import ROOT, blocks, expected_values, run_examples
 from tests.support import forked
 from tests.support.cluster import cluster
-from tests.test_docs import ROOT, blocks, expected_values, run_examples
 
 IMPORTS = "import palm\nfrom palm import Files, MapReduceServer, Query, RegisteredServer, Table"
 

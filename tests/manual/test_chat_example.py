@@ -12,7 +12,7 @@ import pytest
 from palm.testbed.etcd import Ports
 from tests.support.cluster import START_S, cluster, wait_until
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 WORKER = """
 import pathlib, sys, time

@@ -33,7 +33,7 @@ from tests.support.cluster import cluster
 from tests.support.recipe_outputs import RECIPE_OUTPUTS, record_outputs
 from tools import api
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGES = [
     *sorted(ROOT.glob("*.md")),
     *(ROOT / folder / "README.md" for folder in ("examples", "java", "javascript", "protos")),

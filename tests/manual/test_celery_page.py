@@ -15,7 +15,7 @@ import pytest
 import palm
 from palm.testing import Simulation
 
-PAGE = (Path(__file__).parents[1] / "docs/from-celery-dask-ray.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/from-celery-dask-ray.md").read_text(encoding="utf-8")
 ROWS = dict(re.findall(r"^\| (.+) \| `(.+)` \|$", PAGE, re.MULTILINE))
 SERVER = re.search(r"```python\n(.*?)\n\n\n", PAGE, re.DOTALL)[1]
 PAYLOAD = {"a": 2, "b": 3}

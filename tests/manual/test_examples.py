@@ -22,7 +22,7 @@ from palm.testing.simulate import simulate
 from tests.support.cluster import Cluster, cluster
 from tests.support.examples import sampled
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 MAX_SIMULATED_S = 5
 
 
