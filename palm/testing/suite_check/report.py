@@ -70,7 +70,7 @@ class Report:
         yield from finding.lines
         others = {endpoint for _, other in occurrences for endpoint in other.endpoints}.difference(result.endpoints)
         if others:
-            yield from wrapped([f"The same cause also affects {_listed(others)}."])
+            yield f"The same cause also affects {_listed(others)}."
         if shows_steps:
             yield from ("", *finding.steps, "")
         yield f"replay: {command_for(result.test)} --palm-steps"
@@ -95,7 +95,7 @@ class Report:
             )
         silent = {result.endpoints[0] for result in self._results if not result.has_written}
         if silent := silent.difference(self._by_endpoint):
-            yield from wrapped([f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."])
+            yield f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."
 
 
 def _is_checked(results: list[Result]) -> bool:

@@ -228,6 +228,33 @@ def test_lost_update_is_found_and_its_twin_passes(tmp_path, monkeypatch, request
     assert not (tmp_path / "development.db").exists()
 
 
+def test_deadlock_in_postgres_is_a_new_500_with_its_own_advice(tmp_path, monkeypatch, postgres_url):
+    monkeypatch.setenv("SHOP_URL", postgres_url)
+    app = (
+        APP.format(library=PSYCOPG, async_="", await_="")
+        + """
+@app.post("/transfers/{source}/{target}")
+def transfer(source: str, target: str, db=Depends(get_db)):
+    for name in (source, target):
+        db.execute("UPDATE accounts SET moves = moves + 1 WHERE name = %s", [name])
+    db.commit()
+"""
+    )
+    tests = """
+        from fastapi.testclient import TestClient
+        from shop import *
+
+        def test_there_and_back():
+            write(connect(), "CREATE TABLE accounts AS SELECT unnest('{a,b}'::text[]) AS name, 0 AS moves")
+            assert all(TestClient(app).post(f"/transfers/{names}").is_success for names in ("a/b", "b/a"))
+    """
+
+    found = check(tmp_path, shop=app, test_shop=tests)
+
+    assert found.titles == ["error: new 500 in " + " and ".join(["POST /transfers/{source}/{target}"] * 2)], found
+    assert "Deadlock:" in found.text and "Lock rows in the same order" in found.text
+
+
 def test_row_that_an_override_returns_is_loaded_by_each_request(tmp_path):
     """The test's one object would otherwise be shared, and hide that each process reads the balance for itself."""
     app = """

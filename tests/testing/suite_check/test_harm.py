@@ -39,6 +39,23 @@ def test_files_stay_as_the_tests_left_them(tmp_path):
     assert not (tmp_path / "moved.txt").exists()
 
 
+def test_upload_into_a_folder_that_the_test_has_removed_is_replayed(tmp_path):
+    tests = """
+def test_upload():
+    import os, shutil
+    os.makedirs("media/photos")
+    assert app.test_client().post("/extra").status_code == 200
+    shutil.rmtree("media")
+"""
+
+    found = check(
+        tmp_path, "-k upload", shop=with_endpoint("open('media/photos/1', 'w')"), test_shop=SHOP_TESTS + tests
+    )
+
+    assert found.summary.endswith("Checked 1 of 1 endpoint that wrote."), found
+    assert not (tmp_path / "media").exists()
+
+
 @pytest.mark.parametrize(
     ("failure", "reason"),
     [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import _posixsubprocess
 import asyncio
-import logging
 import os
 import posix
 import resource
@@ -18,10 +17,12 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
+from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
 from greenlet import greenlet
 
+from palm.sim.services import postgres
 from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.sim.user_code.user_files import is_palm_file, raised_at
 from palm.testing.checker import audit_events
@@ -69,7 +70,6 @@ class Parent:
         with suppress(ValueError):  # the limit is lower already
             resource.setrlimit(resource.RLIMIT_CPU, (MAX_CPU_S, MAX_CPU_S))
         sys.settrace(None)  # coverage would measure for nobody
-        logging.disable(logging.CRITICAL)  # a handler may send mail
         warnings.simplefilter("ignore")
         asyncio._set_running_loop(None)
         if (pycurl := sys.modules.get("pycurl")) is not None and isinstance(pycurl.Curl, type):
@@ -92,21 +92,22 @@ class Parent:
             self._incoming.recv()
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in audit_events.EVENTS:
+        if event not in audit_events.EVENTS or _is_simulators_postgres(sys._getframe(1)):
             return
         if event in audit_events.NETWORK_EVENTS:
-            if not is_palm_file(sys._getframe(1).f_code.co_filename):  # it is the simulator's PostgreSQL
-                self._refuse("use a real socket")
+            self._refuse("use a real socket")
         elif audit_events.affects_other_process(event, arguments):
             self._refuse("start or signal a process")
         elif event == "sqlite3.connect" and self._is_outside(path_of(arguments[0], is_uri=True) or self.folder):
             self._refuse("open an SQLite file without `sqlite3.connect`")
         follows_link = audit_events.follows_links(event)
-        paths = audit_events.changed_paths(event, arguments)
-        paths = [audit_events.real_path(path, follows_link=follows_link) for path in paths if not _is_own(path)]
+        paths = [path for path in audit_events.changed_paths(event, arguments) if not audit_events.is_harmless(path)]
+        paths = [audit_events.real_path(path, follows_link=follows_link) for path in paths]
         if any(map(self._is_outside, paths)):
             if not self.folder:  # the parent is not listening yet
                 self._refuse("change a file")
+            if event == "open":
+                os.makedirs(os.path.dirname(paths[0]), exist_ok=True)  # the test's teardown may have removed it
             self._ask(FileChange(paths))
 
     def _is_outside(self, path: str) -> bool:
@@ -131,8 +132,13 @@ def _time_of_test() -> float:
     return time.clock_gettime(time.CLOCK_REALTIME)
 
 
-def _is_own(path: str) -> bool:
-    return audit_events.is_harmless(path) or "/palm-postgres-" in path
+def _is_simulators_postgres(frame: FrameType | None) -> bool:
+    """Whether the caller, behind the sandbox's wrappers, is the code that manages the replay's own PostgreSQL."""
+    while frame is not None and is_palm_file(frame.f_code.co_filename):
+        if frame.f_globals["__name__"].startswith(f"{postgres.__name__}."):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _drop_descriptors(keep: tuple[int, ...]) -> None:

@@ -18,7 +18,7 @@ from palm.testing.checker.state import Fact
 from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED, Redaction
-from palm.testing.suite_check.replay.runs import Answer
+from palm.testing.suite_check.replay.runs import Answer, Run
 from palm.testing.suite_check.replay.verdicts import ERRORS, LOST, NEW_500, Verdict
 from palm.testing.suite_check.results import Finding
 
@@ -131,10 +131,32 @@ def _race_behind(verdict: Verdict, tables: list[str]) -> Race | None:
     """Return the race whose write failed or hit a table that differs. Requests also race harmlessly, as on sessions."""
 
     def relevance(race: Race) -> tuple[bool, bool]:
-        written = {target.name for step in (race.write, race.rival) for target in targets_of(step)}
+        written = _tables_of(race.write) | _tables_of(race.rival)
         return _has_failed(race.write), any(table.lower().strip('"') in written for table in tables)
 
-    return max(plausible_races(verdict.run.timeline.executions), key=relevance, default=None)
+    races = plausible_races(verdict.run.timeline.executions)
+    return max(races, key=relevance) if races else _race_on_table(verdict.run)
+
+
+def _race_on_table(run: Run) -> Race | None:
+    """Pair the held write with the last read of its table.
+
+    The search for races compares the rows' keys, and so misses one if a driver sends a UUID as text and then as bytes.
+    """
+    write, (call, other) = run.fault_step, run.timeline.executions
+    if write is None or not write.writes:
+        return None
+    related = {
+        execution: [step for step in execution.effects if not _tables_of(step).isdisjoint(_tables_of(write))]
+        for execution in (call, other)
+    }
+    reads = [step for step in related[call] if not step.writes and step.index < write.index]
+    rivals = [step for step in related[other] if step.writes]
+    return Race(call, reads[-1], write, other, rivals[0]) if reads and rivals else None
+
+
+def _tables_of(step: Step) -> set[str]:
+    return {target.name for target in targets_of(step)}
 
 
 def _describe_cause(verdict: Verdict, race: Race | None) -> list[str]:
