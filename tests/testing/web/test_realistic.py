@@ -418,6 +418,49 @@ def test_a_race_that_needs_one_process_and_a_delay_is_found():
     assert re.search(r"PALM_REPLAY=0/reroute-\S+/delay-", report_of(test))
 
 
+# -- files ------------------------------------------------------------------------------------------------------------
+
+
+def exporter(folder, *, is_atomic=False):
+    """Return an application that writes a file and sends it."""
+    app, export = flask.Flask(__name__), folder / "export.txt"
+
+    @app.get("/<name>")
+    def download(name):
+        draft = folder / name if is_atomic else export
+        draft.write_text("rows")
+        if is_atomic:
+            draft.replace(export)
+        return export.read_text()
+
+    return app
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_file_that_is_rewritten_in_place_can_be_empty_when_it_is_read_back(is_atomic):
+    @with_each("delay")
+    async def test(sim):
+        app = exporter(sim.folder, is_atomic=is_atomic)
+        async with sim.serve_web(app, instances=2, realistic=True).async_client() as web:
+            responses = await asyncio.gather(web.get("/ann"), web.get("/bo"))
+        assert [response.text for response in responses] == ["rows", "rows"]
+
+    if is_atomic:
+        test()
+    else:
+        assert "read export.txt" in report_of(test)
+
+
+@pytest.mark.parametrize(("realistic", "expected"), [(True, ["read export.txt"]), (False, [])])
+def test_a_read_is_a_step_only_with_the_option_and_if_the_run_has_changed_the_file(sim, tmp_path, realistic, expected):
+    template = tmp_path / "template.txt"
+    template.write_text("header")
+    app = exporter(sim.folder)
+    app.after_request(lambda response: template.read_text() and response)
+    assert sim.serve_web(app, realistic=realistic).client().get("/ann").text == "rows"
+    assert [step.description for step in sim.timeline.steps if step.kind == "file" and not step.writes] == expected
+
+
 # -- the order of the search ------------------------------------------------------------------------------------------
 
 

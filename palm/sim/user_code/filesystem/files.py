@@ -141,6 +141,9 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
             with effects.effect("file", f"open {name} ({mode})", takes_time=True):
                 opened = _creating(open_it, file, truncates="w" in mode)
                 return _watched(opened, name, buffering, newline)
+        if not writes and (name := _name_of_reported_read(file)):
+            with effects.effect("file", f"read {name}", writes=False, takes_time=True):
+                return open_it()
         opened = open_it()
         if not closefd or not _is_open(opened.fileno()):
             return opened
@@ -148,6 +151,22 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
         return _watched(opened, name, buffering, newline) if writes else opened
 
     return open
+
+
+def _name_of_reported_read(file: Any) -> str:
+    """Return the name of a file if opening it for reading is an effect, and otherwise an empty string.
+
+    As an effect, the read lets another process truncate or remove the file first. Only files that the run has changed
+    count, so that templates and modules add no fault points.
+    """
+    process = current_process()
+    if process is None or not process.state.reports_file_reads or RealIO.active is None or not _is_path(file):
+        return ""
+    name = os.fsdecode(file)
+    path = os.path.realpath(name)
+    if path not in RealIO.active.simulated_paths:
+        return ""
+    return name_in_run_folder(path) or name
 
 
 def _is_opened_by_logging() -> bool:

@@ -1,6 +1,7 @@
 """Reports reads of the run's files as effects, so that another process can act between `exists` and `open`.
 
-Only `palm check` does this. The replay tokens of `explore` count the changes to files, and must stay valid.
+Only `palm check` does this. The replay tokens of `explore` count the changes to files, and must stay valid. `files.py`
+reports a few reads for `serve_web(realistic=True)`.
 """
 
 from __future__ import annotations
