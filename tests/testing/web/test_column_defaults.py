@@ -128,6 +128,16 @@ def test_every_way_to_read_the_clock_is_simulated(sim):
     engine.dispose()
 
 
+def test_an_insert_inside_another_statement_has_the_clock(sim):
+    statement = sa.select(Row).from_statement(sa.insert(Row).returning(Row))
+    sim.serve_web(application(""))
+    engine = sa.create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    with Session(engine) as db:
+        assert_increasing_until_now([db.scalars(statement).one().created], 1)
+    engine.dispose()
+
+
 @pytest.mark.parametrize("kind", [Row, ModelRow])
 def test_the_real_clock_is_back_after_the_simulation(tmp_path, kind):
     with Simulation() as sim:

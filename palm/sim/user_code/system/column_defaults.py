@@ -72,7 +72,10 @@ def in_setup() -> Iterator[None]:
 
 def _patch_columns_on_use(sqlalchemy: Any, patches: Patches) -> None:
     def before_execute(connection: object, statement: Any, *others: object) -> None:
-        for column in statement.table.columns if getattr(statement, "is_dml", False) else ():
+        if not getattr(statement, "is_dml", False):
+            return
+        statement = getattr(statement, "element", statement)  # the INSERT in `select(...).from_statement(insert(...))`
+        for column in statement.table.columns:
             for default in (getattr(column, "default", None), getattr(column, "onupdate", None)):
                 # SQLAlchemy wraps the function in a lambda, and keeps that in several caches.
                 for cell in getattr(getattr(default, "arg", None), "__closure__", None) or ():
