@@ -9,7 +9,7 @@ The variables are compared at each switch between processes, because only then i
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -21,6 +21,9 @@ from palm.sim.user_code.user_files import package_of
 from palm.testing.explorer.module_source import imports, source_of
 
 Holder = ModuleType | type
+
+MAX_COMPARED_ITEMS = 1_000
+"""The size above which only a container's length is compared. A large lookup table would slow every switch down."""
 
 
 class SharedChanges:
@@ -61,15 +64,16 @@ class _Variable:
     def read(self) -> None:
         self._value = vars(self.holder).get(self.name)
         self._caches: list[Any] = []
+        self._large: list[Collection[Any]] = []
         self._snapshot = Snapshot(list(self._parts()))
-        self._misses = self._count_misses()
+        self._sizes = self._measure()
 
     def has_changed(self) -> bool:
         is_assigned = vars(self.holder).get(self.name) is not self._value
-        return is_assigned or not self._snapshot.is_current() or self._count_misses() != self._misses
+        return is_assigned or not self._snapshot.is_current() or self._measure() != self._sizes
 
-    def _count_misses(self) -> list[int]:
-        return [cache.cache_info().misses for cache in self._caches]
+    def _measure(self) -> list[int]:
+        return [*(cache.cache_info().misses for cache in self._caches), *map(len, self._large)]
 
     def _parts(self) -> Iterator[Part]:
         values, seen, in_libraries = [self._value], set[int](), library_globals()
@@ -81,6 +85,10 @@ class _Variable:
                 return
             self._caches += filter(is_cache, [value])
             parts, referents = parts_of(value)
+            large = [view for part in parts for view in part.views if len(view) > MAX_COMPARED_ITEMS]
+            if large:
+                self._large += large
+                continue
             yield from parts
             values += referents
 

@@ -19,6 +19,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 prices, latest, service = {{}}, None, SimpleNamespace(rates={{"eur": []}})
+words = dict.fromkeys(range(5000))
 session = scoped_session(sessionmaker(create_engine("sqlite://")))
 
 class Catalog:
@@ -78,6 +79,7 @@ def notes_of(tmp_path, monkeypatch):
         ("latest", "latest = 7", "noted_shop.latest = None"),
         ("service", "service.rates['eur'].append(1)", "noted_shop.service.rates.clear()"),
         ("Catalog.items", "Catalog.items.add(1)", "noted_shop.Catalog.items.clear()"),
+        ("words", "words[len(words)] = 1", "noted_shop.words[0]"),
         ("tax", "tax()", "noted_shop.tax.cache_clear()"),
     ],
 )
@@ -96,6 +98,7 @@ def test_a_change_to_an_object_that_the_test_has_assigned_is_noticed(notes_of):
     [
         pytest.param("prices[1] = 2", "known.clear()", {"instances": 1}, id="one process"),
         pytest.param("prices.get(1)", "pass", {"between": "known[1] = 2"}, id="only the test changes it"),
+        pytest.param("words[0]", "noted_shop.words[0]", {}, id="a large table is only read"),
         pytest.param("latest = 7", "known.clear()", {}, id="not shared"),
         pytest.param("session.connection()", "noted_shop.session.remove()", {}, id="database"),
     ],
