@@ -99,7 +99,8 @@ def application_names(statements: Iterable[ast.stmt], namespaces: Sequence[Mappi
     """Return the names of the applications that this code passes to `serve_web`, and of their fixtures and factories.
 
     For `serve_web(app)` and a fixture `app` that returns `create_app(config)`, these are `app` and `create_app`. The
-    same holds for `serve_web(Middleware(app))`, if one of the `namespaces` shows that `Middleware` wraps applications.
+    same holds for `serve_web(Middleware(app))`, if one of the `namespaces` shows that `Middleware` wraps applications
+    and the code uses `realistic`. Other tests may rely on a fake that the wrapped factory shares.
     """
     nodes = [node for statement in statements for node in ast.walk(statement)]
     sources: list[tuple[str, ast.expr | None]] = []
@@ -114,6 +115,8 @@ def application_names(statements: Iterable[ast.stmt], namespaces: Sequence[Mappi
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 results = [inner for inner in ast.walk(node) if isinstance(inner, ast.Return | ast.Yield)]
                 sources += [(name, result.value) for result in results]
+    if not any(isinstance(node, ast.keyword) and node.arg == "realistic" for node in nodes):
+        namespaces = ()
     found = [_METHOD]
     for wanted in found:
         expressions = [expression for name, expression in sources if name == wanted]

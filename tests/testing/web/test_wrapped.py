@@ -80,8 +80,20 @@ from wrappers import {wrapper}
 
 @explore(budget_s=0.001, faults=[])
 def test_{name}(sim):
-    web = sim.serve_web({expression}, instances=2).client()
-    assert [web.get("/").json() for _ in range(3)] == [[1, 1, 1], [1, 1, 1], [2, 2, 2]]
+    web = sim.serve_web({expression}, instances=2, realistic=True).client()
+    counts = [web.get("/").json() for _ in range(4)]
+    assert all(in_state == in_closure == in_module < 4 for in_state, in_closure, in_module in counts)
+"""
+
+DEFAULT_TEST = """
+from palm.testing import explore
+from shop import create_app
+from wrappers import wsgi_function
+
+@explore(budget_s=0.001, faults=[])
+def test_visits(sim):
+    web = sim.serve_web(wsgi_function(create_app()), instances=2).client()
+    assert [web.get("/").json()[2] for _ in range(3)] == [1, 2, 3]
 """
 
 FRAMEWORKS = {
@@ -103,3 +115,11 @@ def test_each_process_has_its_own_state_however_the_application_is_wrapped(tmp_p
     output = command(tmp_path, "pytest -q --tb=no").stdout
     assert re.findall(r"^FAILED .*", output, re.MULTILINE) == []
     assert f"{len(FRAMEWORKS) * len(EXPRESSIONS)} passed" in output
+
+
+def test_without_realistic_a_wrapped_factory_shares_its_globals_and_a_note_says_so(tmp_path):
+    (tmp_path / "wrappers.py").write_text(WRAPPERS)
+    (tmp_path / "shop.py").write_text(SHOP.format(framework=FLASK, wrapper="wsgi_function"))
+    (tmp_path / "test_shop.py").write_text(DEFAULT_TEST)
+    ended = command(tmp_path, "pytest")
+    assert ended.returncode == 0 and "the application changed `shop.in_module`" in ended.stdout, ended.stdout
