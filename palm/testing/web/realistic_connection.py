@@ -46,13 +46,14 @@ class RealisticConnection(Connection):
         self._declared_bytes: int | None = None
         """The length of the body according to the status and the headers, or None if it is sent in chunks."""
         self._sent_bytes = 0
-        self._is_invalid = False
+        self._is_invalid = self._is_asgi = False
 
     # -- the process's end --------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         if self.is_started:
             raise self._invalid("the application started its response twice")
+        self._is_asgi = True
         self.write(b"")
 
     def write(self, data: bytes) -> None:
@@ -63,6 +64,9 @@ class RealisticConnection(Connection):
         if self._declared_bytes is not None and self._sent_bytes > self._declared_bytes:
             # gunicorn would cut the body short without an error, which is no better for the client.
             raise self._invalid(f"the body is longer than its Content-Length of {self._declared_bytes}")
+        if data and self._is_asgi and not self._has_body and self.exchange.request.method != "HEAD":
+            # uvicorn raises, which skips the request's background tasks. gunicorn does not.
+            raise self._invalid(f"a response with status {self.status} cannot have a body")
         if data and self._has_body and self.has_responded:
             raise self._invalid("the application sent more data after the end of its response")
         if self._sent_bytes == self._declared_bytes and not self.has_responded:

@@ -13,6 +13,7 @@ import flask
 import httpx
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
+from fastapi.responses import JSONResponse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -151,6 +152,13 @@ def test_an_exception_after_the_response_is_raised_when_the_simulation_ends(app_
         status = sim.serve_web(app_with(fail_later), realistic=True).client().post("/orders").status_code
     assert status == 201
     assert raised.value.__notes__ == ["POST /orders raised this after its response, which had status 201."]
+
+
+@pytest.mark.parametrize("status", [204, 304])
+def test_an_asgi_application_may_not_send_a_body_with_a_status_that_has_none(status):
+    with pytest.raises(RuntimeError, match=f"status {status} cannot have a body"), Simulation() as sim:
+        client = sim.serve_web(JSONResponse(None, status), realistic=True).client()
+        assert client.get("/").status_code == status
 
 
 def test_a_client_can_decline_an_exception_after_the_response(sim, app_with):
