@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import warnings
 from contextlib import asynccontextmanager
 
+import psycopg
 import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import create_engine
@@ -155,3 +158,25 @@ def test_a_test_without_the_database_is_told_to_start_it(driver):
     with pytest.raises(HarnessError, match=r"call `sim.postgres\(\)` in the test; the application needs no change"):
         with Simulation() as sim:
             sim.serve_web(app).client().get("/")
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_psycopg_warns_of_an_open_connection_only_if_a_live_process_drops_it(is_dropped):
+    require("postgres")
+    pool = []
+
+    def app(environ, start_response):
+        pool.append(psycopg.connect("postgresql://localhost/shop"))
+        if is_dropped:
+            pool.clear()
+            gc.collect(0)
+        start_response("200 OK", [])
+        return []
+
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        with Simulation() as sim:
+            sim.postgres()
+            sim.serve_web(app).client().get("/")
+        pool.clear()
+        gc.collect()
+    assert any("deleted while still open" in str(warning.message) for warning in caught) == is_dropped

@@ -16,6 +16,7 @@ from typing import Any
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.postgres.bridge import Bridge, Bridges, poll_descriptor
 from palm.sim.services.service import Service
+from palm.sim.user_code.concurrency.orphans import silence_psycopg_finalizer
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.patching.patches import Patches
@@ -41,8 +42,9 @@ class Drivers:
         lifted.add(POSTGRES)
         patches.undo.append(partial(lifted.discard, POSTGRES))
         with suppress(ImportError):
-            from psycopg import errors, waiting
+            from psycopg import BaseConnection, errors, waiting
 
+            silence_psycopg_finalizer(BaseConnection)
             self._timeout_error = getattr(errors, "_WaitTimeout", TimeoutError)
             patches.set(waiting, "wait", self._run)
             patches.set(waiting, "wait_async", self._run_async)

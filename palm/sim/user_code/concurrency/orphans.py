@@ -67,6 +67,24 @@ def _unless_orphaned(real: Callable[[Any], None]) -> Callable[[Any], None]:
     return __del__
 
 
+def silence_psycopg_finalizer(kind: Any) -> None:
+    """Do as `silence_finalizers` does for psycopg's `BaseConnection`, which has no link to its process."""
+    if kind in _silenced:
+        return
+    _silenced.add(kind)
+    initialize, finalize = kind.__init__, kind.__del__
+
+    def __init__(self: Any, *args: Any, **named: Any) -> None:
+        self._palm_process = current_process()
+        initialize(self, *args, **named)
+
+    def __del__(self: Any) -> None:
+        if (process := getattr(self, "_palm_process", None)) is None or process.alive:
+            finalize(self)
+
+    kind.__init__, kind.__del__ = __init__, __del__
+
+
 def remove_from_weak_dictionaries(orphans: Iterable[object]) -> None:
     """Tell the weak dictionaries that have these objects that they are gone.
 
