@@ -66,6 +66,12 @@ def test_a_write_is_refused_even_if_setup_ignores_errors(sim, alias, sql):
 
     with pytest.raises(BadRequest, match=rf"db.sqlite3.* DATABASES\\['{alias}'\\]\\['NAME'\\]"):
         sim.postgres(setup=setup)
+        sim.serve_web(app)
+
+def test_other_tests_protect_only_the_default_database(sim):
+    with pytest.raises(BadRequest, match="TEST"):
+        sim.postgres(setup=lambda url: run("default", "DELETE FROM rows"))
+    sim.postgres(setup=lambda url: run("kept", "DELETE FROM rows"))
 
 def test_a_web_test_may_not_even_open_the_default_database(sim):
     with pytest.raises(BadRequest, match="ENGINE"):
@@ -123,16 +129,16 @@ def run_project(folder: Path, databases: str, tests: str, options: str = "") -> 
 
 
 def test_setup_cannot_change_an_sqlite_file_that_existed_before_the_tests(tmp_path: Path) -> None:
-    for name in ("db", "reused"):
+    for name in ("db", "reused", "kept"):
         with closing(sqlite3.connect(tmp_path / f"{name}.sqlite3")) as db:
             db.execute("CREATE TABLE rows AS SELECT 1 AS id")
     before = (tmp_path / "db.sqlite3").read_bytes()
     databases = """{
         "default": sqlite("db.sqlite3"), "uri": sqlite("file:db.sqlite3?mode=rw"), "memory": sqlite(":memory:"),
-        "created": sqlite("created.sqlite3"), "new": sqlite("new.sqlite3"),
+        "created": sqlite("created.sqlite3"), "new": sqlite("new.sqlite3"), "kept": sqlite("kept.sqlite3"),
         "reused": sqlite("reused.sqlite3", TEST={"NAME": "reused.sqlite3"}),
     }"""
-    assert "14 passed" in run_project(tmp_path, databases, SQLITE_TESTS)
+    assert "15 passed" in run_project(tmp_path, databases, SQLITE_TESTS)
     assert (tmp_path / "db.sqlite3").read_bytes() == before
 
 
@@ -143,4 +149,6 @@ def test_a_second_postgres_alias_is_redirected_and_no_other_is_unblocked(tmp_pat
         "reports": postgres(NAME="reports"), "file": sqlite("created.sqlite3"),
         "unused": {"ENGINE": "django.db.backends.oracle"},
     }"""
-    assert "4 passed" in run_project(tmp_path, databases, ALIAS_TESTS, "-p pytest_django.plugin")
+    output = run_project(tmp_path, databases, ALIAS_TESTS, "-p pytest_django.plugin")
+    assert "4 passed" in output
+    assert "note: Django's databases 'reports' and 'shop' are one database in the simulation" in output

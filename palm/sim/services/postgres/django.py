@@ -22,7 +22,7 @@ _ADDRESS_OPTIONS = ("ssl", "service", "hostaddr", "dbname", "target_session_attr
 
 def redirect_django(server: PostgresServer, patches: Patches) -> None:
     """Replace Django's default PostgreSQL database, and in a web test all others, until `patches` are restored."""
-    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+    if not _is_configured():
         return
     connections = sys.modules["django.db"].connections
     with suppress(sys.modules["django.core.exceptions"].ImproperlyConfigured):  # it needs psycopg or psycopg2
@@ -42,6 +42,19 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
                 connection.close()
 
     patches.undo.append(close_connections)
+
+
+def merged_databases() -> list[str]:
+    """Return the names of the different databases that `redirect_django` would replace with one."""
+    if not web_test.is_running() or not _is_configured():
+        return []
+    databases = sys.modules["django.db"].connections.settings.values()
+    names = {str(settings["NAME"]) for settings in databases if "postg" in settings["ENGINE"]}  # or PostGIS
+    return sorted(names) if len(names) > 1 else []
+
+
+def _is_configured() -> bool:
+    return "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
 
 
 def _is_postgres(connections: Any, alias: str) -> bool:

@@ -50,7 +50,9 @@ def protected_sqlite_files() -> Iterator[None]:
         return sqlite3.SQLITE_DENY
 
     def ensure_connection(connection: Any) -> None:
-        is_protected = _is_developers_file(connection)
+        # `migrate` reaches the default alias by mistake. Outside web tests, `setup` may fill another on purpose.
+        is_covered = connection.alias == "default" or web_test.is_running()
+        is_protected = is_covered and _is_developers_file(connection)
         # The application would write there next. Any other file may be a source of rows for PostgreSQL.
         if is_protected and connection.alias == "default" and web_test.is_running():
             refused.append(connection)
@@ -82,7 +84,8 @@ def _refusal(connection: Any) -> BadRequest:
     return BadRequest(
         f"the `setup` of sim.postgres() would change {_path_of(connection.settings_dict['NAME'])}, the SQLite file in "
         f"Django's setting {setting}['NAME'], which existed before the tests began: in the tests' settings, set "
-        f"{setting}['ENGINE'] to 'django.db.backends.postgresql'"
+        f"{setting}['ENGINE'] to 'django.db.backends.postgresql', or {setting}['TEST']['NAME'] to that file if "
+        "the tests may change it"
     )
 
 
@@ -117,4 +120,4 @@ def _created_at(path: str) -> float:
         if mask & _STATX_BTIME:
             return float(seconds + nanoseconds / 1e9)
     status = os.stat(path)
-    return getattr(status, "st_birthtime", status.st_mtime)
+    return getattr(status, "st_birthtime", status.st_ctime)  # `shutil.copy2` gives a new file an old `st_mtime`
