@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import pickle
 import posix  # a test may have mocked `os`
+import select
 import signal
 import tempfile
 import warnings
@@ -27,6 +28,8 @@ MAX_RUN_CPU_S = 20
 """The CPU time after which one run counts as an endless loop. Unlike a timeout, it does not depend on the load."""
 MAX_IDLE_S = 20
 """How long a child may use no CPU time. A thread of the test may have held a lock at the time of the fork."""
+MAX_DETACH_MS = 5_000
+"""How long a test waits for a child to drop its descriptors. A library's handler for forks may hang before that."""
 _POLL_INTERVAL_S = 1
 
 Value = TypeVar("Value")
@@ -49,6 +52,11 @@ class Child(Generic[Value]):
         posix.close(from_parent)
         posix.close(to_parent)
         self._incoming, self._outgoing = Connection(from_child), Connection(to_child)
+        # Until its first message, the child holds the test's file locks and ports. `Connection.poll` would read a clock
+        # that the test may have mocked.
+        first_message = select.poll()
+        first_message.register(from_child, select.POLLIN)
+        first_message.poll(MAX_DETACH_MS)
 
     def run(self, argument: object) -> Value:
         """Return the result of `work`, and end the child. Raises NotChecked if it raises that, hangs or crashes."""
@@ -82,6 +90,8 @@ class Child(Generic[Value]):
         while True:
             self._wait_for_message(process, run_began_s)
             match self._incoming.recv():
+                case confinement.Detached():
+                    continue
                 case confinement.FileChange(paths):
                     for path in paths:
                         file_backups.before_change(path)

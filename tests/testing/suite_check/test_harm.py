@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 
 import pytest
 
@@ -191,3 +192,29 @@ def test_in_the_simulator(sim):
     tests = SHOP_TESTS.replace("def test_take", f"{simulated}\ndef test_take")
 
     assert check(tmp_path, shop=SHOP, test_shop=tests).titles == ["error: race in POST /stock/<item>/take"]
+
+
+def test_fork_keeps_no_file_lock_of_the_test(tmp_path):
+    tests = """
+import fcntl, os, time
+os.register_at_fork(after_in_child=lambda: time.sleep(0.3))  # as on a busy machine
+
+def test_lock():
+    for _ in range(2):
+        with open("lock", "w") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            app.test_client().post("/stock/rope/take")
+"""
+
+    assert check(tmp_path, "-k test_lock", shop=SHOP, test_shop=SHOP_TESTS + tests).titles
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_replay_changes_only_a_copy_of_shared_memory(tmp_path):
+    app = with_endpoint("assert HITS.value >= 7; HITS.value += 1")
+    app += "HITS = __import__('multiprocessing').Value('i', 7)\n"
+    after = "\ndef test_extra_was_counted_once():\n    assert __import__('shop').HITS.value == 8\n"
+
+    found = check(tmp_path, "-k extra", shop=app, test_shop=SHOP_TESTS + EXTRA_TEST + after)
+
+    assert found.summary == "0 errors, 0 questions. Checked 1 of 1 endpoint that wrote."

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import _posixsubprocess
 import asyncio
+import ctypes
+import mmap
 import os
 import posix
 import resource
@@ -16,6 +18,7 @@ import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from io import FileIO
 from multiprocessing.connection import Connection
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
@@ -30,6 +33,13 @@ from palm.testing.suite_check.results import NotChecked
 
 MAX_CPU_S = 600
 """The CPU time after which the kernel ends a child, in case its parent has been killed and no longer watches it."""
+MAX_SHARED_BYTES = 64 << 20
+"""The size limit of each piece of shared memory, which a child must copy."""
+_MAP_FIXED = 0x10
+
+
+class Detached(NamedTuple):
+    """Tells the parent that the child has dropped the inherited descriptors. It gets no answer."""
 
 
 class FileChange(NamedTuple):
@@ -56,6 +66,7 @@ class Parent:
         self._lock = threading.Lock()
         self.folder = self.refusal = ""
         _drop_descriptors(keep=(incoming.fileno(), outgoing.fileno()))
+        outgoing.send(Detached())
         self.forked_at_s = _time_of_test()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGALRM, signal.SIGCHLD):
             signal.signal(number, signal.SIG_DFL)
@@ -75,6 +86,7 @@ class Parent:
         if (pycurl := sys.modules.get("pycurl")) is not None and isinstance(pycurl.Curl, type):
             vars(pycurl)["Curl"] = lambda: self._refuse("use pycurl, whose sockets cannot be simulated")
         try:
+            _unshare_memory()
             # On a stack of its own, the work sees neither the test's context variables nor its local ones.
             return greenlet(work).switch()
         except NotChecked as error:
@@ -139,6 +151,27 @@ def _is_simulators_postgres(frame: FrameType | None) -> bool:
             return True
         frame = frame.f_back
     return False
+
+
+def _unshare_memory() -> None:
+    """Put a copy in place of the memory that a fork shares, as of a `multiprocessing.Value` or a mapped file."""
+    if sys.platform != "linux":
+        return
+    remap = ctypes.CDLL(None).mmap
+    remap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+    remap.restype = ctypes.c_void_p
+    access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+    with FileIO("/proc/self/maps") as maps:
+        shared = [line.split()[0] for line in maps.readall().splitlines() if line.split()[1] == b"rw-s"]
+    for addresses in shared:
+        start, end = (int(address, 16) for address in addresses.split(b"-"))
+        data = b""
+        # If its file has been truncated, this read fails, whereas one of the memory itself would crash.
+        with suppress(OSError), FileIO("/proc/self/mem") as memory:
+            data = posix.pread(memory.fileno(), min(end - start, MAX_SHARED_BYTES + 1), start)
+        if len(data) > MAX_SHARED_BYTES or remap(start, end - start, access, flags, -1, 0) != start:
+            raise NotChecked(f"the tests have mapped more than {MAX_SHARED_BYTES >> 20} MB of shared memory")
+        ctypes.memmove(start, data, len(data))
 
 
 def _drop_descriptors(keep: tuple[int, ...]) -> None:
