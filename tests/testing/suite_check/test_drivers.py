@@ -10,7 +10,7 @@ from textwrap import dedent, indent
 import pytest
 
 from tests.support.examples import sampled
-from tests.testing.suite_check.projects import check
+from tests.testing.suite_check.projects import SHOP, SHOP_TESTS, check
 
 APP = """
 import os
@@ -294,3 +294,71 @@ def test_row_that_an_override_returns_is_loaded_by_each_request(tmp_path):
     assert (
         "leave users.credit = 4. One after the other, they leave 3." in check(tmp_path, shop=app, test_shop=tests).text
     )
+
+
+def test_thread_local_that_a_later_test_creates_is_not_shared_by_two_processes(tmp_path):
+    """Fixtures do that with a `scoped_session`. The first test's replay has the simulator search for such objects."""
+    app = f"""{SHOP}
+@app.post("/clear")
+def clear():
+    local.request = request.environ
+    run("DELETE FROM stock WHERE count > ?", run("SELECT 100"))
+    del local.request
+    return ""
+"""
+    tests = f"""{SHOP_TESTS}
+import shop, threading
+
+def test_clear():
+    shop.local = threading.local()
+    assert app.test_client().post("/clear").status_code == 200
+"""
+
+    found = check(tmp_path, shop=app, test_shop=tests)
+
+    assert found.summary == "1 error, 0 questions. Checked 2 of 2 endpoints that wrote.", found
+
+
+def test_lock_in_fakeredis_protects_both_processes(tmp_path):
+    app = f"""{SHOP}
+@app.post("/locked")
+def locked():
+    if not redis.set("lock", 1, nx=True):
+        return "", 409
+    run("UPDATE stock SET count = ?", run("SELECT count FROM stock") - 1)
+    run("UPDATE stock SET item = 'cord'")  # a kill before this leaves the lock, which the next run must not see
+    run("UPDATE stock SET item = 'rope'")
+    redis.delete("lock")
+    return ""
+"""
+    tests = f"""{SHOP_TESTS}
+import fakeredis, shop
+
+def test_locked():
+    shop.redis = fakeredis.FakeRedis()
+    assert app.test_client().post("/locked").status_code == 200
+"""
+
+    found = check(tmp_path, "-k test_locked", shop=app, test_shop=tests)
+
+    assert found.titles == ["question: lost write in POST /locked"], found
+    assert found.summary.endswith("Checked 1 of 1 endpoint that wrote.")
+
+
+def test_request_that_reads_a_second_postgres_database_is_not_checked(tmp_path, postgres_server, postgres_url):
+    """Its replay would read the first one instead."""
+    app = f"""
+        import flask, psycopg
+        app = flask.Flask(__name__)
+
+        @app.post("/notes")
+        def add():
+            with psycopg.connect("{postgres_server}/postgres") as other, psycopg.connect("{postgres_url}") as db:
+                db.execute("CREATE TABLE notes (n int)")
+                db.execute("INSERT INTO notes VALUES (%s)", other.execute("SELECT 1").fetchone())
+            return ""
+    """
+
+    found = check(tmp_path, shop=app, test_shop="import shop\ndef test_add(): shop.app.test_client().post('/notes')")
+
+    assert "not checked: POST /notes: it uses two PostgreSQL databases" in found.output

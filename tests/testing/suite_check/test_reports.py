@@ -186,3 +186,18 @@ def test_nothing_is_loaded_or_patched_without_the_option(tmp_path):
     done = subprocess.run(program, cwd=tmp_path, env=variables, capture_output=True, text=True)
 
     assert "1 passed" in done.stdout, done.stdout
+
+
+def test_steps_hide_a_password_that_is_written_back_unchanged(tmp_path):
+    app = SHOP.replace(
+        'count = ? WHERE item = ?", left - 1,', 'count = ?, password = ? WHERE item = ?", left - 1, old,'
+    )
+    app = app.replace("    left =", "    old = run('SELECT password FROM stock')\n    left =")
+    tests = SHOP_TESTS.replace("5 AS count", "5 AS count, 'swordfish' AS password")
+    tests = tests.replace(
+        "CREATE TABLE stock AS", 'CREATE TABLE stock (item PRIMARY KEY, count, password)")\n    run("INSERT INTO stock'
+    )
+
+    found = check(tmp_path, "--palm-steps", shop=app, test_shop=tests)
+
+    assert "password = ?" in found.output and "swordfish" not in found.output, found

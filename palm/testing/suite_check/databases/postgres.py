@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -13,7 +13,7 @@ from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.sql import rewrite
 from palm.testing.checker.inspector import Inspector
 from palm.testing.suite_check.databases import postgres_catalog
-from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Table, subtract
+from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Row, Table, subtract
 from palm.testing.suite_check.results import NotChecked
 
 if TYPE_CHECKING:
@@ -123,6 +123,9 @@ class PostgresCopy:
 
     def restore(self) -> None:
         self._query(self._restore_script)
+
+    def rows(self) -> Iterator[Row]:
+        return (json.loads(row) for rows in self._rows.values() for row in rows)
 
     def changes(self) -> dict[str, Changes]:
         changes = {}

@@ -61,6 +61,9 @@ class DatabaseCopy(Protocol):
     def restore(self) -> None:
         """Undo all changes since the copy was taken."""
 
+    def rows(self) -> Iterator[Row]:
+        """Yield the rows of all tables, as they were when the copy was taken."""
+
     def changes(self) -> dict[str, Changes]:
         """Return the committed changes since `restore`, for the tables that have any."""
 

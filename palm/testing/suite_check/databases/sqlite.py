@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from palm.sim.user_code.filesystem.sqlite import path_of
-from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Table, subtract
+from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Row, Table, subtract
 from palm.testing.suite_check.results import NotChecked
 
 if TYPE_CHECKING:
@@ -74,6 +75,9 @@ class SqliteCopy:
         with closing(_connect(self._original)) as original, closing(_connect(self.path)) as database:
             database.execute("PRAGMA synchronous = OFF")
             original.backup(database, progress=_refuse_to_wait)
+
+    def rows(self) -> Iterator[Row]:
+        return (dict(zip(self._columns[name], row, strict=True)) for name, rows in self._rows.items() for row in rows)
 
     def changes(self) -> dict[str, Changes]:
         with closing(_connect(self.path)) as database:

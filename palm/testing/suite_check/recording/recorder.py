@@ -89,6 +89,13 @@ class Recorder:
         wants_copy = is_first or (self._wants_later_copy and len(request.writes) == 2)
         return request if wants_copy and not request.problem else None
 
+    def on_postgres_database(self, name: str) -> None:
+        """Note that the current request uses a database. In a replay, all connections would lead to the same one."""
+        if (request := self.current) is not None:
+            request.postgres_names.add(name)
+            if len(request.postgres_names) > 1:
+                request.problem = request.problem or "it uses two PostgreSQL databases"
+
     @contextmanager
     def copying(self, request: Request) -> Iterator[None]:
         """Hide the statements of the `with` block, which copies the database for `request`."""

@@ -52,6 +52,7 @@ class Request:
         route: The pattern that the path has matched, such as `/stock/<item>/take`, or "" if that is unknown.
         has_lifespan: Whether the test has run the application's lifespan.
         database: A value that identifies the database of the writes.
+        postgres_names: The names of the PostgreSQL databases that it has used.
         copies: The database before the first write. If a middleware made that write, a copy from after it follows.
         problem: Why the request cannot be replayed, or "".
     """
@@ -67,6 +68,7 @@ class Request:
     status: int = 500
     writes: list[Write] = field(default_factory=list)
     database: Hashable = None
+    postgres_names: set[str] = field(default_factory=set)
     copies: list[DatabaseCopy] = field(default_factory=list)
     problem: str = ""
 

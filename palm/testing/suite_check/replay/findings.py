@@ -15,7 +15,7 @@ from palm.sim.user_code.sites import function_at
 from palm.testing.checker.finding_text import describe_difference, wrapped
 from palm.testing.checker.outcomes import Difference
 from palm.testing.checker.state import Fact
-from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW
+from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW, DatabaseCopy
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED, Redaction
 from palm.testing.suite_check.replay.runs import Answer, Run
@@ -41,10 +41,10 @@ _LOCK_OR_HANDLE = (
 )
 
 
-def finding_of(verdict: Verdict, requests: Sequence[Request]) -> Finding:
+def finding_of(verdict: Verdict, requests: Sequence[Request], database: DatabaseCopy) -> Finding:
     """Explain a verdict. This redacts its timeline."""
     run = verdict.run
-    redaction = Redaction(requests, run.facts)
+    redaction = Redaction(requests, run.facts, database.rows())
     redaction.apply_to(run.timeline)
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in verdict.difference))
     tables = sorted({fact.place for fact in gap.missing + gap.extra})

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import chain
 from typing import Any
 from urllib.parse import parse_qsl
 
 from palm.sim.timeline.model import AWAIT, EVENT, RETURN, START, Step, Timeline
 from palm.testing.checker.calls import leaves, parse
 from palm.testing.checker.state import Fact
+from palm.testing.suite_check.databases.rows import Row
 from palm.testing.suite_check.recording.requests import Request
 
 DATABASE_IS_LOCKED = "database is locked"
@@ -37,10 +40,13 @@ _PLAIN_OUTCOME = re.compile(
 class Redaction:
     """Replaces values with placeholders such as `<text 1>`. Equal values get equal ones, so races are still found."""
 
-    def __init__(self, requests: Iterable[Request], facts: Iterable[Fact]) -> None:
+    def __init__(self, requests: Iterable[Request], facts: Iterable[Fact], rows: Iterable[Row]) -> None:
         named = [pair for request in requests for pair in _named_values(request)]
         named += [(name, str(parse(text))) for fact in facts for name, text in fact.fields]
-        secrets = [value for name, value in named if _SECRET_NAME.search(name)]
+        # An ORM may write a password back unchanged, and then only the statement has it.
+        stored = (pair for row in rows for pair in row.items())
+        is_secret_name = cache(_SECRET_NAME.search)
+        secrets = {str(value) for name, value in chain(named, stored) if is_secret_name(name)}
         # `Bearer abc` and `session=abc; theme=dark` have the secret in a part.
         self._secrets = {part for value in secrets for part in (value, *re.split(r"[\s;=]+", value))}
         self._placeholders: dict[str, str] = {}

@@ -6,6 +6,7 @@ import gc
 import math
 import shutil
 import sqlite3
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,8 +17,9 @@ from urllib.parse import quote
 
 from palm.sim.services.postgres.server import PostgresServer, borrow_server
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
 from palm.sim.user_code.filesystem import sqlite as simulated_sqlite
-from palm.sim.user_code.patching.references import related_modules
+from palm.sim.user_code.patching.references import instances_of, related_modules
 from palm.sim.user_code.processes import django_caches
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.unsupported.refused_calls import refused_in
@@ -62,10 +64,10 @@ def check(
     django_caches.are_inherited = True  # a session may be there
     files = _SqliteFiles(database, Path(parent.folder), drivers)
     sim = Simulation().__enter__()
+    separate_thread_locals()  # those that fixtures have made since the warm-up, as for a `scoped_session`
     stand_ins = StandIns("" if postgres is None else postgres.url)
+    state = _Globals()
     gc.freeze()  # after the searches of the heap; a collection would copy all of the parent's memory
-    # Unlike under `explore`, no test looks at the application's globals, so the processes share none of them.
-    state = ProcessGlobals(serves_web=True)
     state.watch(module for module in related_modules(()) if not is_test_module(module))
     sandbox.use_globals(state)
     database.open(sim)
@@ -74,13 +76,14 @@ def check(
     def on_new_run() -> None:
         _check_isolation(sim)
         files.reset()
+        state.restore_fake_servers()
         parent.begin_run()
 
     start_s = math.floor(parent.forked_at_s) + 1  # after the times in all of the test's rows and tokens
     runs = Runs(sim, requests, database, stand_ins, start_s, on_new_run)
     sim.real_io.stop_following_calls()
     judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
-    findings = [finding_of(verdict, requests) for verdict in list(judge.verdicts())]
+    findings = [finding_of(verdict, requests, database) for verdict in list(judge.verdicts())]
     return Checked(findings, judge.gaps)
 
 
@@ -106,6 +109,23 @@ def _first_refusal(sim: Simulation, parent: Parent) -> str:
 def _check_isolation(sim: Simulation) -> None:
     if any(effect.is_external for effect in sim.real_io.found.values()):
         raise NotChecked("it uses a library that connects from C, where the simulator cannot intercept it")
+
+
+class _Globals(ProcessGlobals):
+    """Unlike under `explore`, no test looks at the application's globals, so the processes share none of them.
+
+    They do share the data of fakeredis, as they would a real server's. Otherwise a lock in it would protect nothing.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(serves_web=True)
+        kind = getattr(sys.modules.get("fakeredis"), "FakeServer", None)
+        servers = list(instances_of(kind)) if isinstance(kind, type) else []
+        self._fake_servers = [(part, part.read()) for part in self._share(servers)]
+
+    def restore_fake_servers(self) -> None:
+        for part, contents in self._fake_servers:
+            part.write(contents)
 
 
 class _SqliteFiles:
