@@ -27,6 +27,7 @@ MAX_LOST_COLUMNS = 500
 
 _MAX_DEPTH = 5
 _MAX_NAME_LENGTH = 200
+_PLAIN = frozenset((bool, int, float, str, type(None)))
 
 
 def lost_type_of(cls: Any) -> LostType | None:
@@ -39,15 +40,20 @@ def lost_type_of(cls: Any) -> LostType | None:
 
 def lost_types_in(value: Any, path: ColumnPath = ()) -> Iterator[tuple[ColumnPath, LostType]]:
     """Yield the path and type of each decimal and time in a row."""
-    if lost_type := lost_type_of(type(value)):
-        yield path, lost_type
-    elif isinstance(value, list | tuple):
-        for item in value:
+    if isinstance(value, list | tuple):
+        for item in () if _are_plain(value) else value:
             yield from lost_types_in(item, path)
+    elif lost_type := lost_type_of(type(value)):
+        yield path, lost_type
     elif len(path) < _MAX_DEPTH:
         for name, item in fields_of(value).items():
-            if isinstance(name, str) and len(name) <= _MAX_NAME_LENGTH:
+            if type(item) not in _PLAIN and isinstance(name, str) and len(name) <= _MAX_NAME_LENGTH:
                 yield from lost_types_in(item, (*path, str.__str__(name)))  # `str` of an enum is not its value
+
+
+def _are_plain(items: list[Any] | tuple[Any, ...]) -> bool:
+    # Visiting each number of an embedding would take several times as long as encoding it.
+    return _PLAIN.issuperset(map(type, items))
 
 
 def fields_of(value: Any) -> dict[Any, Any]:

@@ -1,7 +1,10 @@
 """A job warns once if a Parquet column is text although its function returned decimals or times, and only then."""
 
 import asyncio
+import cProfile
+import gc
 import logging
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -14,6 +17,7 @@ import pytest
 
 import palm
 from palm import Files
+from palm.payloads.lost_types import lost_types_in
 from palm.testing import Simulation
 from tests.support.cluster import cluster
 
@@ -253,3 +257,33 @@ def test_a_real_child_process_reports_too(tmp_path, caplog):
             client.run("job", [Order(ROWS - 1, "Decimal")], "rows.in_child", into=Files(tmp_path / "out.parquet"))
     [warning] = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert "'total' (Decimal)" in warning
+
+
+def test_search_does_not_visit_each_number_of_a_long_list():
+    """The calls for an embedding do not grow with its length, and a decimal at the end of a list is still found."""
+
+    def calls_for(length):
+        row = {"vector": [0.5] * length, "mixed": [None, 1, Decimal(1)]}
+        with cProfile.Profile() as profile:
+            assert list(lost_types_in(row)) == [(("mixed",), "Decimal")]
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert calls_for(10) >= calls_for(10_000)
+
+
+def test_worker_does_not_keep_the_keys_of_its_results(sim, tmp_path):
+    """The keys of a dict may be data, such as all words of a document."""
+    words = weakref.WeakSet()
+
+    class Word(str):
+        pass
+
+    class Index(palm.RegisteredServer):
+        def positions(self, number: int) -> dict:
+            words.add(word := Word(f"word {number}"))
+            return {word: (number,)}
+
+    sim.serve(Index)
+    job = sim.client().run("job", range(ROWS), "index.positions", into=Files(tmp_path / "out.jsonl"))
+    gc.collect()
+    assert (job.ledger.delivered, len(words)) == (ROWS, 0)

@@ -7,7 +7,7 @@ instance sends a `LostTypes` message ahead of the result, once for each column. 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Any
 
 from palm.core.effect import Invoke
@@ -37,7 +37,8 @@ class LostTypeFinder:
 
     def __init__(self) -> None:
         self.send: Callable[[LostTypes], None] = lambda message: None
-        self._shapes: set[Hashable] = set()
+        self._shapes: set[int] = set()
+        """Only hashes, because the keys of a dict may be data of any size."""
         self._reported: dict[JobId, set[ColumnPath]] = {}
 
     def examine(self, effect: Invoke, result: Any) -> None:
@@ -46,7 +47,7 @@ class LostTypeFinder:
             return
         # A search takes as long as encoding, so each batch has one only for each combination of names and classes.
         row = result if type(result) is dict else fields_of(result)
-        shape = (effect.invoke_id, *row, *map(type, row.values()))
+        shape = hash((effect.invoke_id, *row, *map(type, row.values())))
         if shape in self._shapes:
             return
         if len(self._shapes) >= MAX_REMEMBERED:
