@@ -17,6 +17,7 @@ import pytest
 
 import palm
 from palm import Files
+from palm.connectors.files.sink import text_columns
 from palm.payloads.lost_types import lost_types_in
 from palm.testing import Simulation
 from tests.support.cluster import cluster
@@ -287,3 +288,12 @@ def test_worker_does_not_keep_the_keys_of_its_results(sim, tmp_path):
     job = sim.client().run("job", range(ROWS), "index.positions", into=Files(tmp_path / "out.jsonl"))
     gc.collect()
     assert (job.ledger.delivered, len(words)) == (ROWS, 0)
+
+
+def test_schema_is_not_read_again_once_the_job_has_warned(warnings_of, monkeypatch):
+    """Each look at a folder's schema is a query of the journal, which may be distant."""
+    looks = []
+    warn = text_columns.warn_of_text_columns
+    monkeypatch.setattr(text_columns, "warn_of_text_columns", lambda *args: looks.append(warn(*args)))
+
+    assert len(warnings_of("rows.mapping", into="out/{id}.parquet")) == len(looks) == 1

@@ -255,8 +255,10 @@ class FileSink:
         types = self._job.types
         if self.format != "parquet" or types is None or not types.lost:
             return
-        from palm.connectors.files.sink.text_columns import warn_of_text_columns  # imports pyarrow
+        from palm.connectors.files.sink.text_columns import has_warned, warn_of_text_columns  # imports pyarrow
 
+        if has_warned(types):  # reading the schema costs a query
+            return
         schema = self._schema_of_file() if self._is_single_file else self._folder_schema().load()
         if schema is not None:
             warn_of_text_columns(types, self._location.url, schema)

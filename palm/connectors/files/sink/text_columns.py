@@ -15,6 +15,12 @@ from palm.payloads.lost_types import ColumnPath
 
 MAX_NAMED_COLUMNS = 10
 
+_KIND = "lost types"
+
+
+def has_warned(types: JobTypes) -> bool:
+    return types.warnings.has_warned(_KIND, "")
+
 
 def warn_of_text_columns(types: JobTypes, url: str, schema: Schema) -> None:
     """Warn once in the job's life, because one dataclass is the remedy for all columns."""
@@ -26,7 +32,7 @@ def warn_of_text_columns(types: JobTypes, url: str, schema: Schema) -> None:
     if len(found) > MAX_NAMED_COLUMNS:
         names += " and others"
     types.warnings.warn(
-        "lost types",
+        _KIND,
         "",
         f"{url} stores the column {names} as text, because no return hint gives its type: return a dataclass from a "
         "function that has it as its return hint, and start a new job",
