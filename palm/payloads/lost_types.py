@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
+from itertools import filterfalse
 from typing import Any, Literal
 
 from palm.payloads.values import time_class
@@ -41,19 +42,20 @@ def lost_type_of(cls: Any) -> LostType | None:
 def lost_types_in(value: Any, path: ColumnPath = ()) -> Iterator[tuple[ColumnPath, LostType]]:
     """Yield the path and type of each decimal and time in a row."""
     if isinstance(value, list | tuple):
-        for item in () if _are_plain(value) else value:
+        for item in filterfalse(_is_plain, value):
             yield from lost_types_in(item, path)
     elif lost_type := lost_type_of(type(value)):
         yield path, lost_type
     elif len(path) < _MAX_DEPTH:
         for name, item in fields_of(value).items():
-            if type(item) not in _PLAIN and isinstance(name, str) and len(name) <= _MAX_NAME_LENGTH:
+            if not _is_plain(item) and isinstance(name, str) and len(name) <= _MAX_NAME_LENGTH:
                 yield from lost_types_in(item, (*path, str.__str__(name)))  # `str` of an enum is not its value
 
 
-def _are_plain(items: list[Any] | tuple[Any, ...]) -> bool:
+def _is_plain(value: Any) -> bool:
     # Visiting each number of an embedding would take several times as long as encoding it.
-    return _PLAIN.issuperset(map(type, items))
+    kind = type(value)
+    return kind in _PLAIN or (kind is list or kind is tuple) and _PLAIN.issuperset(map(type, value))
 
 
 def fields_of(value: Any) -> dict[Any, Any]:
