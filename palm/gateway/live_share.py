@@ -4,7 +4,8 @@ A reader may pause forever, and its stream is never ended for that. Its generato
 window that has been granted cannot be taken back. So each window is sized for the number of open streams, and new
 streams are refused while the results that have arrived fill the streams' share of the budget.
 
-Windows are not reserved in advance, because most feeds are idle, and never fill theirs.
+Windows are not reserved in advance, because most feeds are idle, and never fill theirs. A small window would
+throttle an export among those feeds, so a fast stream's window is sized for the number of fast streams instead.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Self
 
-from palm.core.live.limits import MAX_WINDOW_BYTES, first_window
+from palm.core.live.limits import BYTES_PER_RESULT, MAX_WINDOW_BYTES, first_window
 from palm.errors import Overloaded
 from palm.gateway.memory import KIB, MIB, REQUEST_BYTES, MemoryBudget, Reservation
 from palm.messaging.jobs.runner import JobRunner
@@ -28,6 +29,14 @@ total at most a harmonic series. For a thousand streams and the default budget, 
 
 MIN_WINDOW_BYTES = 32 * KIB
 """A smaller window would cost a round trip to the instance for every few results."""
+
+FAST_BYTES, FAST_WITHIN_S = 256 * KIB, 2.0
+"""A stream is fast once it has sent this much in this time, which the smallest window allows even on a distant link.
+It then counts as fast until it ends, because it may still fill its larger window.
+"""
+
+FAST_WEIGHT = 4
+"""With k fast streams, each has at least the window of 4k open ones. That adds about a tenth of the share."""
 
 
 class LiveShare:
@@ -56,6 +65,9 @@ class LiveShare:
         self._unreported = self._unreported_bytes = 0
         self._report_at = self._report_at_bytes = 0
         self._next_report: asyncio.Handle | None = None
+        self._is_fast = False
+        self._period_ends_s = 0.0
+        self._period_bytes = 0
 
     def __enter__(self) -> Self:
         self._runner.when_live(self._start)
@@ -64,6 +76,7 @@ class LiveShare:
     def __exit__(self, *exc_info: object) -> None:
         if self.is_open:
             self._budget.live_streams -= 1
+            self._budget.fast_streams -= self._is_fast
             self._hold(-self._held_bytes)
         self.is_open = False
         if self._next_report is not None:
@@ -90,10 +103,21 @@ class LiveShare:
             self._next_report = asyncio.get_running_loop().call_soon(self._report)
 
     def _report(self) -> None:
+        if not self._is_fast:
+            self._measure_speed()
         self._resize_window()
         self._runner.report_live_read(self._unreported, self._unreported_bytes, self.window_bytes)
         self._unreported = self._unreported_bytes = 0
         self._next_report = None
+
+    def _measure_speed(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._period_ends_s:
+            self._period_ends_s, self._period_bytes = now_s + FAST_WITHIN_S, 0
+        self._period_bytes += max(self._unreported_bytes, self._unreported * BYTES_PER_RESULT)
+        if self._period_bytes >= FAST_BYTES:
+            self._is_fast = True
+            self._budget.fast_streams += 1
 
     def _start(self) -> None:
         budget = self._budget
@@ -114,7 +138,10 @@ class LiveShare:
         self._budget.hold_live(change_bytes)
 
     def _resize_window(self) -> None:
-        fair_bytes = self._budget.live_limit_bytes // (WINDOW_DIVISOR * self._budget.live_streams)
+        streams = self._budget.live_streams
+        if self._is_fast:
+            streams = min(streams, FAST_WEIGHT * self._budget.fast_streams)
+        fair_bytes = self._budget.live_limit_bytes // (WINDOW_DIVISOR * streams)
         self.window_bytes = min(max(fair_bytes, MIN_WINDOW_BYTES), MAX_WINDOW_BYTES)
         # A report is due after a quarter of the window, so the generator never waits for a reader that has caught up.
         results, size_bytes = first_window(self.window_bytes)

@@ -60,7 +60,7 @@ class MemoryBudget:
         self.used_bytes = 0
         """The total of all reservations, which excludes live streams."""
         self.live_limit_bytes = limit_bytes // 2
-        self.live_bytes = self.live_streams = 0
+        self.live_bytes = self.live_streams = self.fast_streams = 0
         self._kept_bytes = max(limit_bytes - self.live_limit_bytes, MIN_BUDGET_BYTES * 3 // 4)
         """The part that other requests keep, even if live streams exceed their share. The largest payload fits."""
         self._max_wait_s = max_wait_s

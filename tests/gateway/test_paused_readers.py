@@ -7,7 +7,7 @@ import json
 import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 
 import grpc.aio
 import pytest
@@ -15,6 +15,7 @@ from aiohttp import ClientSession, TCPConnector
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import Overloaded
+from palm.gateway.live_share import LiveShare
 from palm.gateway.memory import KIB, MIB, MemoryBudget
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
@@ -173,6 +174,50 @@ async def test_thousand_paused_readers_fit_the_default_budget(served: Served, at
         await until_stalled(served)
         await assert_continues(read(20), 10_000, first=0)
         await assert_continues(paused[-1], 100)
+
+
+class Runner:
+    """Stands in for the job of a live stream."""
+
+    def when_live(self, callback) -> None:
+        if callback is not None:
+            callback()
+
+    def report_live_read(self, count: int, size_bytes: int, limit_bytes: int) -> None:
+        self.window_bytes = limit_bytes
+
+
+async def window_after(share: LiveShare, count: int, size: int) -> int:
+    """Pass results through a stream, and return the window that its instance is then given."""
+    results = (bytes(size),) * count
+    share.on_received(results)
+    for result in results:
+        share.on_sent(result)
+    await asyncio.sleep(0)
+    return share._runner.window_bytes
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 64 * KIB), (512, 10)])
+@in_loop
+async def test_fast_reader_gets_a_large_window_among_quiet_feeds(count: int, size: int, monkeypatch) -> None:
+    budget, now_s = MemoryBudget(256 * MIB), 0.0
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
+
+    def new_share() -> LiveShare:
+        return LiveShare(budget, budget.reservation(), Runner(), 0)
+
+    with ExitStack() as leaving:
+        feeds = [leaving.enter_context(new_share()) for _ in range(500)]
+        for _ in range(10):
+            now_s += 1
+            assert await window_after(feeds[-1], count, size) == 32 * KIB
+        for _ in range(3):  # an export that has ended leaves its place to the next
+            with new_share() as export:
+                windows = [await window_after(export, count, size) for _ in range(4)]
+                assert windows[-1] > 2 * MIB
+        # If most feeds have a burst and then pause, their windows must still leave room.
+        windows = [await window_after(feed, 4 * count, size) for feed in feeds[100:]]
+        assert sum(windows) < budget.live_limit_bytes // 4
 
 
 @pytest.mark.parametrize("limit_mib", [64, 80, 256])

@@ -41,7 +41,9 @@ class WebSocketClient:
         await self.socket.send_bytes(pb.Up(job=job, **fields).SerializeToString())
 
     async def receive(self) -> pb.Down:
-        message = await asyncio.wait_for(self.socket.receive(), RECEIVE_S)  # a ping restarts receive's own timeout
+        # A ping restarts receive's own timeout, and Python 3.11's `wait_for` loses a cancellation as a message arrives.
+        async with asyncio.timeout(RECEIVE_S):
+            message = await self.socket.receive()
         assert message.type == WSMsgType.BINARY, message
         return pb.Down.FromString(message.data)
 
