@@ -31,7 +31,7 @@ class Report:
     def __init__(self, results: Sequence[Result], accepted_ids: Collection[str]) -> None:
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
-        found = [(finding, result) for result in self._results for finding in result.findings]
+        found = [(finding, result) for result in self._results for finding in _distinct_findings(result)]
         self._accepted = {finding.id for finding, _ in found if finding.id in accepted_ids}
         self._by_cause: dict[str, list[tuple[Finding, Result]]] = defaultdict(list)
         for finding, result in sorted(found, key=lambda pair: pair[0].rank):
@@ -96,6 +96,15 @@ class Report:
         silent = {result.endpoints[0] for result in self._results if not result.has_written}
         if silent := silent.difference(self._by_endpoint):
             yield f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."
+
+
+def _distinct_findings(result: Result) -> list[Finding]:
+    """Leave out the findings that are probably another view of one that stays."""
+    ranked = sorted(result.findings, key=lambda finding: (finding.rank, not finding.has_racing_lines))
+    if len(result.endpoints) == 2:
+        return ranked[:1]  # either request may be held, and each way names other lines for the same missing lock
+    explained = {finding.kind for finding in ranked if finding.has_racing_lines}
+    return [finding for finding in ranked if finding.has_racing_lines or finding.kind not in explained]
 
 
 def _is_checked(results: list[Result]) -> bool:

@@ -47,7 +47,8 @@ def discard():
 @app.put("/title")
 def retitle():
     if run("SELECT title FROM drafts") != "new":
-        run("INSERT INTO draft_history VALUES ('new')")
+        run("INSERT INTO draft_version VALUES ('new')")
+        run("INSERT INTO `transaction` VALUES (CURRENT_TIMESTAMP)")
         run("UPDATE drafts SET title = 'new'")
     return ""
 
@@ -92,7 +93,8 @@ TABLES = [
     "users (id PRIMARY KEY, name UNIQUE, at)",
     "coupons AS SELECT 0 AS is_used",
     "drafts AS SELECT 'old' AS title",
-    "draft_history (title)",
+    "draft_version (title)",
+    "`transaction` (at)",
     "orders (id INTEGER PRIMARY KEY, token)",
     "lines (id INTEGER PRIMARY KEY, order_id REFERENCES orders)",
     "ledger (amount)",

@@ -119,6 +119,7 @@ class Runs:
     """Replays two requests, at positions 0 and 1, which may be the same one twice.
 
     Attributes:
+        database: The database that the runs use.
         runs_lifespan: Whether the processes of an ASGI application run its lifespan.
     """
 
@@ -132,7 +133,7 @@ class Runs:
         on_new_run: Callable[[], None],
     ) -> None:
         self.runs_lifespan = requests[-1].has_lifespan
-        self._sim, self._requests, self._database, self._stand_ins = sim, requests, database, stand_ins
+        self._sim, self._requests, self.database, self._stand_ins = sim, requests, database, stand_ins
         self._start_s, self._on_new_run = start_s, on_new_run
         self._handled_errors: dict[Execution | None, str] = {}
         applications.on_handled_errors(self._on_handled_error)
@@ -230,7 +231,7 @@ class Runs:
         self._on_new_run()
         if names:
             sim.run(GAP_S)  # until the database has seen the connections close
-            self._database.restore()
+            self.database.restore()
         for name in names:
             sim.restart(name)
         self._set_clock()
@@ -239,7 +240,7 @@ class Runs:
         except StartFailed:
             raise ReplayDiffers("the application's lifespan fails in the simulator") from None
         if self.runs_lifespan:
-            self._database.restore()  # it may have created its tables again, or added its first rows
+            self.database.restore()  # it may have created its tables again, or added its first rows
         self._set_clock()
 
     def _set_clock(self) -> None:
@@ -266,7 +267,7 @@ class Runs:
 
     def _read_facts(self) -> list[Fact]:
         with outside_user_code():
-            return facts_of(self._database.tables, self._database.changes())
+            return facts_of(self.database.tables, self.database.changes())
 
 
 def _name_of(error: BaseException) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from palm.sim.timeline.model import Step
@@ -70,6 +70,7 @@ class Judge:
         self.gaps: list[str] = []
         self._runs, self._requests = runs, requests
         self._is_pair = requests[0] is not requests[1]
+        self._history = _history_tables(runs.database.tables)
         self._masks = Masks([])
         self._twins: list[list[list[Fact]]] = []
         self._is_confirmed = False
@@ -146,13 +147,12 @@ class Judge:
         ]
         if any(answer.status in (500, HUNG) for answer in new_answers):
             return NEW_500
-        tables = {fact.place for fact in gap.missing + gap.extra}
-        if tables and not _is_history(tables):
+        if self._without_history(gap).size:
             return RACE
         is_accepted_twice = all(answer.status < 400 for answer in run.answers.values())
         if is_accepted_twice and all(any(map(_is_refusal, serial.answers.values())) for serial in serials):
             return self._kind_of_double_success()
-        return HISTORY if tables else OTHER_STATUS
+        return HISTORY if gap.size else OTHER_STATUS
 
     def _kind_of_double_success(self) -> str | None:
         """Two deletions may both succeed. But a POST that deletes a row may also use up a coupon, so ask about that."""
@@ -165,7 +165,7 @@ class Judge:
         if all(self._requests[position].method == "DELETE" for position in refused):
             return None
         facts = [fact for position in refused for fact in self._serial((position,)).facts]
-        effects = {fact.kind for fact in facts if not _is_history({fact.place})}
+        effects = {fact.kind for fact in facts if fact.place not in self._history}
         return DELETED_TWICE if effects == {DELETED} else BOTH_ACCEPTED
 
     def _note_hidden_race(self, run: Run) -> None:
@@ -199,7 +199,7 @@ class Judge:
         """Whether something is missing, compared both with one request and with two. A spare row does not count."""
         left = self._masks.apply(run.facts).facts
         missing = [self._masks.apply(self._serial(order).facts).facts - left for order in ((0,), (0, 1))]
-        return all(any(not _is_history({fact.place}) for fact in facts) for facts in missing)
+        return all(any(fact.place not in self._history for fact in facts) for facts in missing)
 
     # -- serial outcomes ----------------------------------------------------------------------------------------------
 
@@ -229,8 +229,14 @@ class Judge:
         self._masks = Masks(self._twins)
 
     def _nearest(self, facts: list[Fact], orders: Sequence[Order]) -> tuple[Order, Difference]:
+        """Return the nearest order, and the difference from it. History is left out, unless nothing else differs."""
         gaps = {order: self._difference(facts, self._serial(order).facts) for order in orders}
-        return min(gaps.items(), key=lambda item: item[1].size)
+        nearest = min(gaps, key=lambda order: (self._without_history(gaps[order]).size, gaps[order].size))
+        essential = self._without_history(gaps[nearest])
+        return nearest, essential if essential.size else gaps[nearest]
+
+    def _without_history(self, gap: Difference) -> Difference:
+        return Difference(*(Counter(fact for fact in of.elements() if fact.place not in self._history) for of in gap))
 
     def _difference(self, facts: list[Fact], expected: list[Fact]) -> Difference:
         ours, theirs = self._masks.apply(facts), self._masks.apply(expected)
@@ -264,7 +270,8 @@ def _is_alike(answer: Answer, other: Answer) -> bool:
     return answer.status == other.status or (_is_refusal(answer) and _is_refusal(other))
 
 
-def _is_history(tables: set[str]) -> bool:
-    """Whether tables only record what has happened. SQLAlchemy-Continuum pairs its versions with `transaction`."""
-    logs = set(filter(_HISTORY_TABLE.search, tables))
-    return bool(logs) and tables <= {*logs, "transaction"}
+def _history_tables(tables: Collection[str]) -> set[str]:
+    """Return the tables that only record the past. SQLAlchemy-Continuum numbers its versions in `transaction`."""
+    history = set(filter(_HISTORY_TABLE.search, tables))
+    has_versions = any(table.endswith("_version") and table != "alembic_version" for table in history)
+    return history | {"transaction"} if has_versions else history
