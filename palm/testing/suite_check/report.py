@@ -100,11 +100,16 @@ class Report:
 
 def _distinct_findings(result: Result) -> list[Finding]:
     """Leave out the findings that are probably another view of one that stays."""
-    ranked = sorted(result.findings, key=lambda finding: (finding.rank, not finding.has_racing_lines))
+    ranked = sorted(result.findings, key=lambda finding: (finding.rank, finding.write_line is None))
     if len(result.endpoints) == 2:
         return ranked[:1]  # either request may be held, and each way names other lines for the same missing lock
-    explained = {finding.kind for finding in ranked if finding.has_racing_lines}
-    return [finding for finding in ranked if finding.has_racing_lines or finding.kind not in explained]
+    distinct: list[Finding] = []
+    for finding in ranked:
+        write_lines = [other.write_line for other in distinct if other.kind == finding.kind]
+        is_repetition = bool(write_lines) and finding.write_line in (None, *write_lines)
+        if not is_repetition:
+            distinct.append(finding)
+    return distinct
 
 
 def _is_checked(results: list[Result]) -> bool:

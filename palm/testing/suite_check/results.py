@@ -24,7 +24,7 @@ class Finding(Struct):
         lines: The explanation.
         steps: A table of everything that the requests did.
         insert_line: The file and line of the write that raced, if that is an insert.
-        has_racing_lines: Whether the cause is a read and a write, and not just an endpoint.
+        write_line: The line that the report blames for that write, which may be a caller of the former.
     """
 
     cause: str
@@ -34,7 +34,7 @@ class Finding(Struct):
     lines: list[str]
     steps: list[str]
     insert_line: tuple[str, int] | None = None
-    has_racing_lines: bool = False
+    write_line: tuple[str, int] | None = None
 
     @property
     def id(self) -> str:

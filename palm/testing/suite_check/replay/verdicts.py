@@ -12,7 +12,7 @@ from palm.sim.timeline.races import plausible_races
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import Fact
-from palm.testing.suite_check.databases.rows import DELETED
+from palm.testing.suite_check.databases.rows import DELETED, NEW
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
@@ -166,7 +166,7 @@ class Judge:
             return None
         facts = [fact for position in refused for fact in self._serial((position,)).facts]
         effects = {fact.kind for fact in facts if fact.place not in self._history}
-        return DELETED_TWICE if effects == {DELETED} else BOTH_ACCEPTED
+        return DELETED_TWICE if DELETED in effects and NEW not in effects else BOTH_ACCEPTED
 
     def _note_hidden_race(self, run: Run) -> None:
         """A lost update cannot show in a value that is masked as a whole."""
