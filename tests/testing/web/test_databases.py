@@ -180,3 +180,17 @@ def test_psycopg_warns_of_an_open_connection_only_if_a_live_process_drops_it(is_
         pool.clear()
         gc.collect()
     assert any("deleted while still open" in str(warning.message) for warning in caught) == is_dropped
+
+
+def test_psycopg_before_3_2_waits_for_a_slow_statement(sim, monkeypatch):
+    """Those versions pass their interval for polling as `timeout`."""
+    require("postgres")
+    monkeypatch.setattr(psycopg, "__version__", "3.1.18")
+    monkeypatch.setattr(
+        psycopg.Connection, "wait", lambda db, steps, **_: psycopg.waiting.wait(steps, db.pgconn.socket, timeout=0.1)
+    )
+
+    with psycopg.connect(sim.postgres()) as db:
+        db.execute("SELECT pg_sleep(1)")
+
+    assert 1 <= sim.now < 2

@@ -29,6 +29,7 @@ MAX_TEST_WAIT_S = 600.0
 Steps = Generator[Any, Any, Any]
 """One of psycopg's I/O generators. It yields the events that it needs, with the descriptor while it is connecting."""
 
+_POLL_S = 0.1  # psycopg's own interval, which versions before 3.2 do not pass
 _READ, _WRITE = 1, 2  # psycopg's flags
 
 
@@ -42,7 +43,7 @@ class Drivers:
         lifted.add(POSTGRES)
         patches.undo.append(partial(lifted.discard, POSTGRES))
         with suppress(ImportError):
-            from psycopg import BaseConnection, errors, waiting
+            from psycopg import BaseConnection, __version__, errors, waiting
 
             silence_psycopg_finalizer(BaseConnection)
             self._timeout_error = getattr(errors, "_WaitTimeout", TimeoutError)
@@ -50,6 +51,12 @@ class Drivers:
             patches.set(waiting, "wait_async", self._run_async)
             patches.set(waiting, "wait_conn", self._connect)
             patches.set(waiting, "wait_conn_async", self._connect_async)
+            if __version__.startswith(("3.0.", "3.1.")):
+                # Their `timeout` is only an interval for polling. As a limit, it would fail every wait for a lock.
+                patches.set(waiting, "wait", lambda steps, fileno, timeout=None: self._run(steps, fileno, _POLL_S))
+                patches.set(
+                    waiting, "wait_async", lambda steps, fileno, timeout=None: self._run_async(steps, fileno, _POLL_S)
+                )
             if hasattr(waiting, "wait_connect_gen"):  # later versions connect in C, unless told otherwise
                 patches.set(waiting, "wait_connect", waiting.wait_connect_gen)
         with suppress(ImportError):
@@ -60,13 +67,13 @@ class Drivers:
             patches.undo.append(partial(extensions.set_wait_callback, extensions.get_wait_callback()))
             extensions.set_wait_callback(self._run_psycopg2)
 
-    def _connect(self, steps: Steps, interval: float = 0.0, timeout: float | None = None) -> Any:
+    def _connect(self, steps: Steps, interval: float = _POLL_S, timeout: float | None = None) -> Any:
         with closing(steps):
             return self._run(steps, None, interval, timeout)
 
-    async def _connect_async(self, steps: Steps, interval: float = 0.0, timeout: float | None = None) -> Any:
+    async def _connect_async(self, steps: Steps, interval: float = _POLL_S, timeout: float | None = None) -> Any:
         with closing(steps):
-            return await self._run_async(steps, None, interval, timeout)
+            return await self._run_async(steps, None, interval or _POLL_S, timeout)
 
     def _run(self, steps: Steps, fileno: int | None, interval: float = 0.0, timeout: float | None = None) -> Any:
         waits, ready = self._waits(steps, fileno, interval, timeout), None
