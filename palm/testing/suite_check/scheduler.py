@@ -119,7 +119,7 @@ class Scheduler:
 
     def _on_request_end(self, request: Request) -> None:
         early_child, self._early_child = self._early_child, None
-        if request.writes and request.status >= 500:
+        if request.writes and request.status == 500:
             request.problem = request.problem or "it failed in the test"
         if request.writes and not request.problem:
             with self._recorder.guarded(request):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from itertools import product
 
 import pytest
@@ -118,6 +119,24 @@ def test_errors_fail_the_command_and_wrong_data_comes_first(tmp_path):
         "error: new 500 in POST /users",
     ]
     assert "get 500 (IntegrityError) and 201. One after the other, they get 201 and 400." in found.text
+
+
+def test_each_race_is_blamed_on_its_own_lines_although_a_rate_limiter_races_too(tmp_path):
+    view = """
+@app.post("/invitations")
+def invite():
+    used = run("SELECT used FROM limits")
+    run("UPDATE limits SET used = ?", used + 1)
+    if not run("SELECT 1 FROM users"):
+        run("SELECT used FROM limits")
+        run("INSERT INTO users VALUES (1, 'ann', 0)")
+    return ""
+"""
+
+    found = check_requests(tmp_path, SHOP + view, [*TABLES, "limits AS SELECT 0 AS used"], ["POST /invitations"])
+
+    blamed = re.findall(r'read at \S+ \(`.*?run\("(.*?)".*? wrote at \S+ \(`run\("(\w+)', found.text)
+    assert sorted(blamed) == [("SELECT 1 FROM users", "INSERT"), ("SELECT used FROM limits", "UPDATE")], found
 
 
 def test_questions_and_harmless_overlaps_pass(tmp_path):

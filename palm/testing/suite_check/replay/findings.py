@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from palm.sim.timeline.explain import all_steps, cite, cite_race, race_sentences
 from palm.sim.timeline.model import Step
-from palm.sim.timeline.races import Race, plausible_races
+from palm.sim.timeline.races import Race
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.sites import function_at
@@ -17,8 +17,9 @@ from palm.testing.checker.outcomes import Difference
 from palm.testing.checker.state import Fact
 from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW, DatabaseCopy
 from palm.testing.suite_check.recording.requests import Request
+from palm.testing.suite_check.replay.blame import has_failed, race_behind
 from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED, Redaction
-from palm.testing.suite_check.replay.runs import Answer, Run
+from palm.testing.suite_check.replay.runs import Answer
 from palm.testing.suite_check.replay.verdicts import ERRORS, LOST, NEW_500, Verdict
 from palm.testing.suite_check.results import Finding
 
@@ -48,7 +49,7 @@ def finding_of(verdict: Verdict, requests: Sequence[Request], database: Database
     redaction.apply_to(run.timeline)
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in verdict.difference))
     tables = sorted({fact.place for fact in gap.missing + gap.extra})
-    race = None if verdict.kind == LOST else _race_behind(verdict, tables)
+    race = None if verdict.kind == LOST else race_behind(run, tables)
     if verdict.kind == LOST:
         sentences, rows, advice = _describe_kill(verdict), describe_difference(_shortened(gap)), _ONE_TRANSACTION
     else:
@@ -128,38 +129,6 @@ def _answer(answer: Answer) -> str:
     return f"{answer.status} ({answer.error})" if answer.error else str(answer.status)
 
 
-def _race_behind(verdict: Verdict, tables: list[str]) -> Race | None:
-    """Return the race whose write failed or hit a table that differs. Requests also race harmlessly, as on sessions."""
-
-    def relevance(race: Race) -> tuple[bool, bool]:
-        written = _tables_of(race.write) | _tables_of(race.rival)
-        return _has_failed(race.write), any(table.lower().strip('"') in written for table in tables)
-
-    races = plausible_races(verdict.run.timeline.executions)
-    return max(races, key=relevance) if races else _race_on_table(verdict.run)
-
-
-def _race_on_table(run: Run) -> Race | None:
-    """Pair the held write with the last read of its table.
-
-    The search for races compares the rows' keys, and so misses one if a driver sends a UUID as text and then as bytes.
-    """
-    write, (call, other) = run.fault_step, run.timeline.executions
-    if write is None or not write.writes:
-        return None
-    related = {
-        execution: [step for step in execution.effects if not _tables_of(step).isdisjoint(_tables_of(write))]
-        for execution in (call, other)
-    }
-    reads = [step for step in related[call] if not step.writes and step.index < write.index]
-    rivals = [step for step in related[other] if step.writes]
-    return Race(call, reads[-1], write, other, rivals[0]) if reads and rivals else None
-
-
-def _tables_of(step: Step) -> set[str]:
-    return {target.name for target in targets_of(step)}
-
-
 def _describe_cause(verdict: Verdict, race: Race | None) -> list[str]:
     run = verdict.run
     is_deadlock = bool(race_sentences(run.timeline.executions, []))
@@ -192,7 +161,7 @@ def _advice_for(verdict: Verdict, race: Race | None) -> str:
 
 def _is_locked_out(verdict: Verdict) -> bool:
     """Whether SQLite has refused to let a transaction write, because it began by reading."""
-    failed = [step for step in verdict.run.timeline.steps if step.kind == "sqlite" and _has_failed(step)]
+    failed = [step for step in verdict.run.timeline.steps if step.kind == "sqlite" and has_failed(step)]
     return verdict.kind == NEW_500 and any(step.outcome.endswith(DATABASE_IS_LOCKED) for step in failed)
 
 
@@ -201,7 +170,7 @@ def _cause_of(verdict: Verdict, race: Race | None, requests: Sequence[Request], 
     lines = () if race is None else race.lines()[:2]
     functions = dict.fromkeys(_function_name(line) for line in lines if line is not None)
     endpoints = sorted({request.endpoint for request in requests})
-    written = tables if race is None else [target.name for target in targets_of(race.write)]
+    written = tables if race is None else [target.name for target in targets_of(race.rival)]
     return ":".join(["+".join(functions or endpoints), *written[:1]])
 
 
@@ -211,7 +180,3 @@ def _function_name(line: SourceLine) -> str:
 
 def _is_insert(step: Step) -> bool:
     return any(target.inserted for target in targets_of(step)) or "INSERT" in step.description[:20].upper()
-
-
-def _has_failed(step: Step) -> bool:
-    return step.outcome.startswith(("raised", "error"))
