@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 import pickle
 import posix  # a test may have mocked `os`
-import select
 import signal
 import tempfile
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
+from select import POLLIN, poll  # before gevent or eventlet replaces it
 from typing import Any, Generic, NoReturn, TypeVar
 
 import psutil
@@ -54,8 +54,8 @@ class Child(Generic[Value]):
         self._incoming, self._outgoing = Connection(from_child), Connection(to_child)
         # Until its first message, the child holds the test's file locks and ports. `Connection.poll` would read a clock
         # that the test may have mocked.
-        first_message = select.poll()
-        first_message.register(from_child, select.POLLIN)
+        first_message = poll()
+        first_message.register(from_child, POLLIN)
         first_message.poll(MAX_DETACH_MS)
 
     def run(self, argument: object) -> Value:

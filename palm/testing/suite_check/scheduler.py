@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -96,15 +97,21 @@ class Scheduler:
         for result in self._unchecked:
             self._ledger.add(result)
         pending, self._pending, self._unchecked, self._previous = self._pending, [], [], None
+        unfinished = list(pending)
         try:
-            for replay in pending:
-                self._ledger.add(self._run(replay))
+            while unfinished:
+                self._ledger.add(self._run(unfinished[0]))
+                del unfinished[0]
         finally:
+            for replay in unfinished:
+                self._ledger.add(self._result_for(replay.requests, reason="the check was interrupted"))
             for replay in pending:
                 for child in replay.children:
                     child.close()
         if pending and len(sys.modules) - self._warm_module_count >= MIN_NEW_MODULES:
-            simulation.warm_up()  # here, because no test's mocks are in place
+            # Here, because few mocks are in place. If those of a session break it, the replays are only slower.
+            with suppress(Exception):
+                simulation.warm_up()
             self._warm_module_count = len(sys.modules)
 
     # -- during a test ------------------------------------------------------------------------------------------------
@@ -121,6 +128,8 @@ class Scheduler:
         early_child, self._early_child = self._early_child, None
         if request.writes and request.status == 500:
             request.problem = request.problem or "it failed in the test"
+        if request.writes and not request.copies:  # SQLite discards a timeout or Ctrl-C that arrives in its callback
+            request.problem = request.problem or "copying its database was interrupted"
         if request.writes and not request.problem:
             with self._recorder.guarded(request):
                 replay = self._plan_single(request)
@@ -204,8 +213,8 @@ class Scheduler:
         except NotChecked as error:
             result.reason = str(error)
             self._on_failure(replay, error)
-        except OSError as error:  # such as a full disk, which must not end the test run
-            result.reason = f"the replay failed: {error}"
+        except Exception as error:  # a full disk, or a fixture that forbids sockets, must not end the test run
+            result.reason = f"the replay failed: {type(error).__name__}: {error}"
         result.cpu_s = sum(child.cpu_s for child in replay.children)
         self._learn_preambles(result)
         return result

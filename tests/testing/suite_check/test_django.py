@@ -139,3 +139,20 @@ def test_rows_in_a_test_cases_transaction_are_replayed(tmp_path, request, databa
     found = check(tmp_path, "-p pytest_django.plugin --ds settings")
 
     assert (found.titles, found.summary) == (ERRORS, SUMMARY), found
+
+
+def test_view_that_reads_a_second_alias_in_memory_is_checked(tmp_path):
+    write_project(tmp_path, SQLITE)
+    settings = SETTINGS.format(database=SQLITE) + "DATABASES['prices'] = {**DATABASES['default'], 'NAME': 'prices.db'}"
+    write(tmp_path / "club", views=VIEWS.replace("int(coins)", "Wallet.objects.using('prices').get().coins"))
+    tests = f"""{TESTS}
+    databases = "__all__"
+
+    @classmethod
+    def setUpTestData(cls):
+        Wallet.objects.using("prices").create(user=User.objects.using("prices").create(), coins=2)
+"""
+
+    found = check(tmp_path, "-p pytest_django.plugin --ds settings -k spend", settings=settings, test_club=tests)
+
+    assert "leave club_wallet.coins = 3. One after the other, they leave 1." in found.text, found

@@ -355,7 +355,7 @@ def test_request_that_reads_a_second_postgres_database_is_not_checked(tmp_path, 
         def add():
             with psycopg.connect("{postgres_server}/postgres") as other, psycopg.connect("{postgres_url}") as db:
                 db.execute("CREATE TABLE notes (n int)")
-                db.execute("INSERT INTO notes VALUES (%s)", other.execute("SELECT 1").fetchone())
+                db.execute("INSERT INTO notes VALUES (%s)", other.execute("SELECT 1 FROM pg_class").fetchone())
             return ""
     """
 

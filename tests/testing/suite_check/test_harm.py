@@ -218,3 +218,52 @@ def test_replay_changes_only_a_copy_of_shared_memory(tmp_path):
     found = check(tmp_path, "-k extra", shop=app, test_shop=SHOP_TESTS + EXTRA_TEST + after)
 
     assert found.summary == "0 errors, 0 questions. Checked 1 of 1 endpoint that wrote."
+
+
+def test_timeout_during_the_copy_of_a_database_does_not_end_the_run(tmp_path):
+    conftest = """
+        import pytest
+        from palm.testing.suite_check.databases.sqlite import SqliteCopy
+        SqliteCopy.of = lambda *args: pytest.fail("as pytest-timeout does in its signal handler")
+    """
+
+    found = check(tmp_path, shop=SHOP, test_shop=SHOP_TESTS, conftest=conftest)
+
+    assert "not checked: POST /stock/<item>/take: copying its database was interrupted" in found.output
+
+
+def test_mock_that_outlives_a_test_and_breaks_the_check_does_not_end_the_run(tmp_path):
+    conftest = """
+        import pytest
+        from unittest.mock import patch
+
+        @pytest.fixture(autouse=True, scope="session")
+        def forbid_folders():
+            with patch("tempfile.mkdtemp", side_effect=RuntimeError("forbidden")):
+                yield
+    """
+
+    found = check(tmp_path, shop=SHOP, test_shop=SHOP_TESTS + "\ndef test_later(): ...", conftest=conftest)
+
+    assert "not checked: POST /stock/<item>/take: the replay failed: RuntimeError: forbidden" in found.output
+
+
+def test_ctrl_c_during_a_replay_leaves_no_file_and_is_the_reason(tmp_path):
+    conftest = """
+        from palm.sim.user_code.filesystem import file_backups
+        from shop import in_replay
+        real = file_backups.before_change
+
+        def interrupt_at_second_file(path):
+            if path.endswith("second") and not in_replay():
+                raise KeyboardInterrupt
+            real(path)
+
+        file_backups.before_change = interrupt_at_second_file
+    """
+    app = with_endpoint("in_replay() and (open('first', 'w'), open('second', 'w'))")
+
+    found = check(tmp_path, "-k extra", shop=app, test_shop=SHOP_TESTS + EXTRA_TEST, conftest=conftest)
+
+    assert "not checked: POST /extra: the check was interrupted" in found.output
+    assert not (tmp_path / "first").exists()

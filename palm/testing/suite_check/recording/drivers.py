@@ -171,7 +171,7 @@ class Drivers:
     def _on_postgres(
         self, sql: str, info: Any, query: Callable[[str], str], *, begins_transaction: bool = False
     ) -> None:
-        self._recorder.on_postgres_database(info.dbname)
+        self._recorder.on_postgres_statement(sql, info.dbname)
         request = self._recorder.on_statement(sql, (info.host, info.port, info.dbname))
         if request is not None:
             with self._recorder.copying(request):

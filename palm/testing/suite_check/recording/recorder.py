@@ -6,6 +6,7 @@ current request for the whole process, and requests that overlap cannot be recor
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from palm.testing.suite_check.recording.requests import Request, write_in
 from palm.testing.suite_check.results import NotChecked
 
 _OVERLAP = "the test sent several requests at once, so their writes cannot be told apart"
+_USES_TABLE = re.compile(r"(?i)\b(FROM|INTO|UPDATE)\b")
 _IS_INSIDE_REQUEST = ContextVar("palm.testing.is_inside_request", default=False)
 
 
@@ -89,9 +91,9 @@ class Recorder:
         wants_copy = is_first or (self._wants_later_copy and len(request.writes) == 2)
         return request if wants_copy and not request.problem else None
 
-    def on_postgres_database(self, name: str) -> None:
-        """Note that the current request uses a database. In a replay, all connections would lead to the same one."""
-        if (request := self.current) is not None:
+    def on_postgres_statement(self, sql: str, name: str) -> None:
+        """Note the database whose tables a statement uses. In a replay, all connections would lead to the same one."""
+        if (request := self.current) is not None and _USES_TABLE.search(sql):
             request.postgres_names.add(name)
             if len(request.postgres_names) > 1:
                 request.problem = request.problem or "it uses two PostgreSQL databases"

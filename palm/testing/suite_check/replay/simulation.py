@@ -28,7 +28,7 @@ from palm.testing.explorer.module_state import is_test_module
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.databases.sqlite import SqliteCopy, name_of
-from palm.testing.suite_check.recording.drivers import Drivers
+from palm.testing.suite_check.recording.drivers import Drivers, RecordedConnection
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.confinement import Parent, deny_attach
 from palm.testing.suite_check.replay.findings import finding_of
@@ -135,6 +135,7 @@ class _SqliteFiles:
         self._database = database if isinstance(database, SqliteCopy) else None
         self._folder = folder
         self._copies: set[Path] = set()
+        self._in_memory = _named_databases_in_memory()
         self._real_connect = drivers.real_connect_sqlite
         drivers.connect_sqlite = self._connect
         simulated_sqlite.relocate = self._relocate
@@ -146,22 +147,40 @@ class _SqliteFiles:
                 Path(f"{copy}{suffix}").unlink(missing_ok=True)
 
     def _relocate(self, database: Any, is_uri: bool) -> Any:
-        if self._database is not None and name_of(database, is_uri) == self._database.name:
+        name = name_of(database, is_uri)
+        if self._database is not None and name == self._database.name:
             return self._database.path
-        path = simulated_sqlite.path_of(database, is_uri)
+        path = name if name in self._in_memory else simulated_sqlite.path_of(database, is_uri)
         if not path or Path(path).is_relative_to(self._folder):
             return database
         copy = self._folder / quote(path, safe="")[-200:]
         if copy not in self._copies:
             self._copies.add(copy)
             with sandbox.entered(None):
-                for suffix in ("", "-wal"):
-                    with suppress(FileNotFoundError):
-                        shutil.copyfile(f"{path}{suffix}", f"{copy}{suffix}")
+                self._fill(copy, path)
         return copy
+
+    def _fill(self, copy: Path, original: str) -> None:
+        if original in self._in_memory:
+            copy.write_bytes(self._in_memory[original])
+            return
+        for suffix in ("", "-wal"):
+            with suppress(FileNotFoundError):
+                shutil.copyfile(f"{original}{suffix}", f"{copy}{suffix}")
 
     def _connect(self, database: Any, *args: Any, **options: Any) -> sqlite3.Connection:
         database = self._relocate(database, options.get("uri", False))
         connection: sqlite3.Connection = self._real_connect(database, *args, **options)
         connection.set_authorizer(deny_attach)
         return connection
+
+
+def _named_databases_in_memory() -> dict[str, bytes]:
+    """Return the contents of such databases as Django makes for its aliases, by their `name_of`."""
+    contents = {}
+    for connection in instances_of(RecordedConnection):
+        name = name_of(connection.palm_database, connection.palm_options.get("uri", False))
+        if name.startswith("memory:") and name != "memory:":
+            with suppress(sqlite3.Error):  # it is closed or empty, or belongs to another thread
+                contents[name] = sqlite3.Connection.serialize(connection)
+    return contents
