@@ -105,6 +105,7 @@ HEADLINES = {
     "unary_async": "The same with `async def`",
     "live_rate": "A stream of small results, `live=True`",
     "live_1m": "The same with results of 1 MiB",
+    "live_age": "Latency of a streamed result, `live=True`",
     "serving": "A batched model that sleeps, over HTTP",
     "word_count_copies": "Word count of 20 copies of Python's library",
     "everyday_ordinary": "A million CSV rows to Parquet",
