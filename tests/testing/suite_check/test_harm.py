@@ -267,3 +267,12 @@ def test_ctrl_c_during_a_replay_leaves_no_file_and_is_the_reason(tmp_path):
 
     assert "not checked: POST /extra: the check was interrupted" in found.output
     assert not (tmp_path / "first").exists()
+
+
+def test_warning_of_a_patched_library_still_belongs_to_its_importer(tmp_path):
+    library = "import warnings\nwarnings.warn('old', DeprecationWarning, stacklevel=2)\n"
+    options = "-W error::DeprecationWarning -W ignore::DeprecationWarning:shop"
+
+    found = check(tmp_path, options, asyncpg=library, shop=f"import asyncpg\n{SHOP}", test_shop=SHOP_TESTS)
+
+    assert found.summary.endswith("Checked 1 of 1 endpoint that wrote."), found

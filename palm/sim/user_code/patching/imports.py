@@ -36,10 +36,7 @@ class Imports(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        following = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        # Old copies of six add a finder that has only `find_module`. Python asks it if this method returns None.
-        others = [finder for finder in following if hasattr(finder, "find_spec")]
-        spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
+        spec = spec_after(self, fullname, path, target)
         if spec is not None and spec.loader is not None:
             if fullname in self._names:
                 spec.loader = _Within(spec.loader, partial(self._load, fullname))
@@ -48,6 +45,16 @@ class Imports(MetaPathFinder):
             elif spec.has_location and is_user_file(spec.origin or "<none>"):
                 spec.loader = _Within(spec.loader, partial(self._load_users, fullname))
         return spec
+
+
+def spec_after(
+    hook: MetaPathFinder, fullname: str, path: Sequence[str] | None, target: ModuleType | None
+) -> ModuleSpec | None:
+    """Ask the finders that follow `hook` in `sys.meta_path`."""
+    following = sys.meta_path[sys.meta_path.index(hook) + 1 :]
+    # Old copies of six add a finder that has only `find_module`. Python asks it if the hook returns None.
+    others = [finder for finder in following if hasattr(finder, "find_spec")]
+    return next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
 
 
 def _is_extension(spec: ModuleSpec) -> bool:
