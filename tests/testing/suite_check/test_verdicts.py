@@ -48,7 +48,7 @@ def discard():
 @app.put("/title")
 def retitle():
     if run("SELECT title FROM drafts") != "new":
-        run("INSERT INTO draft_version VALUES ('new')")
+        run("INSERT INTO drafts_version VALUES ('new')")
         run("INSERT INTO `transaction` VALUES (CURRENT_TIMESTAMP)")
         run("UPDATE drafts SET title = 'new'")
     return ""
@@ -94,7 +94,7 @@ TABLES = [
     "users (id PRIMARY KEY, name UNIQUE, at)",
     "coupons AS SELECT 0 AS is_used",
     "drafts AS SELECT 'old' AS title",
-    "draft_version (title)",
+    "drafts_version (title)",
     "`transaction` (at)",
     "orders (id INTEGER PRIMARY KEY, token)",
     "lines (id INTEGER PRIMARY KEY, order_id REFERENCES orders)",
@@ -152,6 +152,20 @@ def test_questions_and_harmless_overlaps_pass(tmp_path):
     ]
     assert "missing: new row in ledger: amount=7" in found.output
     assert found.summary.endswith("Checked 6 of 6 endpoints that wrote.")
+
+
+def test_table_of_migrations_does_not_turn_transactions_into_history(tmp_path):
+    view = """
+@app.post("/charge")
+def charge():
+    if not run("SELECT count(*) FROM `transaction`"):
+        run("INSERT INTO `transaction` VALUES (500)")
+    return ""
+"""
+
+    found = check_requests(tmp_path, SHOP + view, ["`transaction` (cents)", "schema_version (n)"], ["POST /charge"])
+
+    assert found.titles == ["error: race in POST /charge"], found
 
 
 # -- the model ---------------------------------------------------------------------------------------------------------

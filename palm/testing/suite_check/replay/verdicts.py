@@ -273,5 +273,7 @@ def _is_alike(answer: Answer, other: Answer) -> bool:
 def _history_tables(tables: Collection[str]) -> set[str]:
     """Return the tables that only record the past. SQLAlchemy-Continuum numbers its versions in `transaction`."""
     history = set(filter(_HISTORY_TABLE.search, tables))
-    has_versions = any(table.endswith("_version") and table != "alembic_version" for table in history)
+    # Each of its tables has an original, unlike `schema_version`. Without it, `transaction` may well hold money.
+    names = {table.strip('"') for table in tables}
+    has_versions = any(f"{name}_version" in names for name in names)
     return history | {"transaction"} if has_versions else history
