@@ -156,3 +156,17 @@ def test_view_that_reads_a_second_alias_in_memory_is_checked(tmp_path):
     found = check(tmp_path, "-p pytest_django.plugin --ds settings -k spend", settings=settings, test_club=tests)
 
     assert "leave club_wallet.coins = 3. One after the other, they leave 1." in found.text, found
+
+
+def test_write_in_a_streamed_response_is_reported_as_unchecked(tmp_path):
+    write_project(tmp_path, SQLITE)
+    view = """
+from django.http import StreamingHttpResponse
+urlpatterns += [path("export", lambda _: StreamingHttpResponse(str(Wallet.objects.update(coins=0)) for _ in "a"))]
+"""
+    write(tmp_path / "club", views=VIEWS + view)
+    tests = f"{TESTS}\n    def test_export(self):\n        self.assertContains(self.client.get('/export'), '1')\n"
+
+    found = check(tmp_path, "-p pytest_django.plugin --ds settings -k export", test_club=tests)
+
+    assert "not checked: GET /export: it writes while its response's body is read or closed" in found.text, found

@@ -201,3 +201,38 @@ def test_steps_hide_a_password_that_is_written_back_unchanged(tmp_path):
     found = check(tmp_path, "--palm-steps", shop=app, test_shop=tests)
 
     assert "password = ?" in found.output and "swordfish" not in found.output, found
+
+
+def test_writes_while_a_body_is_read_or_closed_are_reported_as_unchecked(tmp_path):
+    views = """
+def rows(sql):
+    yield "header"
+    run(sql)
+    yield "row"
+
+@app.get("/export")
+def export():
+    return rows("UPDATE stock SET count = 0")
+
+@app.get("/list")
+def list_stock():
+    return rows("SELECT * FROM stock")
+
+@app.get("/download")
+def download():
+    response = app.make_response("file")
+    response.call_on_close(lambda: run("UPDATE stock SET count = 1"))
+    return response
+"""
+    tests = """
+def test_bodies():
+    assert app.test_client().get("/export").text == app.test_client().get("/list").text == "headerrow"
+    app.test_client().get("/download").close()
+    assert run("SELECT count FROM stock") == 1
+"""
+
+    found = check(tmp_path, "-k bodies", shop=SHOP + views, test_shop=SHOP_TESTS + tests)
+
+    assert "not checked: GET /export: it writes while its response's body is read or closed" in found.text
+    assert "not checked: GET /download: it writes while" in found.text
+    assert "/list" not in found.text

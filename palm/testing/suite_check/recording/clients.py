@@ -8,7 +8,8 @@ from __future__ import annotations
 import copy
 import io
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import replace
 from functools import wraps
 from typing import Any
 
@@ -78,6 +79,8 @@ class Clients:
             request.app = copy.copy(request.app)  # the test may authenticate as another user for its next request
             if match := getattr(response, attribute).resolver_match:
                 request.route = _readable_django_route(match.route)
+            if response.streaming and not getattr(response, "is_async", False):
+                response.streaming_content = _Body(response.streaming_content, request, self._recorder)
 
     def _patch_werkzeug(self, module: Any) -> None:
         real = module.run_wsgi_app
@@ -92,6 +95,8 @@ class Clients:
                 response = real(app, environ, *args, **options)
                 with self._recorder.guarded(request):
                     request.status = int(response[1][:3])
+                    if isinstance(response[0], Iterator):  # a buffered body is a list
+                        response = _Body(response[0], request, self._recorder), *response[1:]
             return response
 
         module.run_wsgi_app = run_wsgi_app
@@ -202,6 +207,24 @@ class Clients:
                         request.route = _asgi_route(request.path, scope)
 
         return recording_app
+
+
+class _Body(Iterator[bytes]):
+    """The body of a WSGI response, which runs the application's code after the client has returned."""
+
+    def __init__(self, chunks: Iterator[bytes], request: Request, recorder: Recorder) -> None:
+        self._chunks, self._recorder = chunks, recorder
+        self._request = replace(request, copies=[])  # a test may keep its responses, and a copy is large
+
+    def __next__(self) -> bytes:
+        __tracebackhide__ = True
+        with self._recorder.streaming(self._request):
+            return next(self._chunks)
+
+    def close(self) -> None:
+        __tracebackhide__ = True
+        with self._recorder.streaming(self._request):
+            getattr(self._chunks, "close", lambda: None)()
 
 
 def _check_size(request: Request) -> None:

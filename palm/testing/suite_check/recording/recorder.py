@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 
 from palm.sim.user_code.origin import current_origin
 from palm.sim.user_code.unsupported.real_io import RealIO
@@ -18,8 +19,10 @@ from palm.testing.suite_check.recording.requests import Request, write_in
 from palm.testing.suite_check.results import NotChecked
 
 _OVERLAP = "the test sent several requests at once, so their writes cannot be told apart"
+_LATE_WRITE = "it writes while its response's body is read or closed, which a replay leaves out"
 _USES_TABLE = re.compile(r"(?i)\b(FROM|INTO|UPDATE)\b")
 _IS_INSIDE_REQUEST = ContextVar("palm.testing.is_inside_request", default=False)
+_STREAMING = ContextVar[Request | None]("palm.testing.streaming", default=None)
 
 
 class Recorder:
@@ -53,7 +56,7 @@ class Recorder:
 
     @property
     def current(self) -> Request | None:
-        return next(iter(self._open), None) if self.is_on and not self.is_copying else None
+        return next(iter(self._open), _STREAMING.get()) if self.is_on and not self.is_copying else None
 
     @contextmanager
     def recording(self, request: Request) -> Iterator[None]:
@@ -74,6 +77,19 @@ class Recorder:
             with self._lock, self.guarded(request):
                 self._open.remove(request)
                 self._on_end(request)
+
+    @contextmanager
+    def streaming(self, request: Request) -> Iterator[None]:
+        """Report the writes of the `with` block, which reads or closes the body of an ended request, as unchecked."""
+        late = replace(request, writes=[], postgres_names=set(), problem=_LATE_WRITE)
+        token = _STREAMING.set(late)  # not among the open requests, because a stream may wait for one of those
+        try:
+            yield
+        finally:
+            _STREAMING.reset(token)
+            if late.writes:
+                with self._lock, self.guarded(late):
+                    self._on_end(late)
 
     def on_statement(self, sql: str, database: Hashable) -> Request | None:
         """Note a statement that is about to run. Returns the current request if it needs a copy of the database now."""
