@@ -244,6 +244,11 @@ PARQUET_KEEPS_VALUES = Difference(
     "number. For too many decimal places, it advised a return hint that the function already had.",
     ("tests/released/test_typed_jobs.py::test_generated_jobs_end_as_in_the_release",),
 )
+RECEIVED_FAILURE_IS_NO_WARNING = Difference(
+    "a `StartFailed` that the test has received gives no warning",
+    "0.11.0 warned about it too, and so failed a test that expected the error under `-W error`.",
+    ("tests/testing/web/test_requests.py::test_a_failed_lifespan_names_its_cause",),
+)
 
 ACCEPTED = (
     LARGE_RESULTS_ARE_STREAMED,
@@ -287,4 +292,5 @@ ACCEPTED = (
     FINISH_MAY_YIELD,
     OLD_TIMES_KEEP_THEIR_INSTANT,
     PARQUET_KEEPS_VALUES,
+    RECEIVED_FAILURE_IS_NO_WARNING,
 )
