@@ -13,6 +13,8 @@ from decimal import Decimal
 from itertools import filterfalse
 from typing import Any, Literal
 
+import msgspec
+
 from palm.payloads.values import time_class
 
 OnConverted = Callable[[Any], None]
@@ -29,6 +31,7 @@ MAX_LOST_COLUMNS = 500
 _MAX_DEPTH = 5
 _MAX_NAME_LENGTH = 200
 _PLAIN = frozenset((bool, int, float, str, type(None)))
+_COLLECTIONS = (list, tuple, set, frozenset)
 
 
 def lost_type_of(cls: Any) -> LostType | None:
@@ -41,7 +44,7 @@ def lost_type_of(cls: Any) -> LostType | None:
 
 def lost_types_in(value: Any, path: ColumnPath = ()) -> Iterator[tuple[ColumnPath, LostType]]:
     """Yield the path and type of each decimal and time in a row."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, _COLLECTIONS):
         for item in filterfalse(_is_plain, value):
             yield from lost_types_in(item, path)
     elif lost_type := lost_type_of(type(value)):
@@ -55,13 +58,15 @@ def lost_types_in(value: Any, path: ColumnPath = ()) -> Iterator[tuple[ColumnPat
 def _is_plain(value: Any) -> bool:
     # Visiting each number of an embedding would take several times as long as encoding it.
     kind = type(value)
-    return kind in _PLAIN or (kind is list or kind is tuple) and _PLAIN.issuperset(map(type, value))
+    return kind in _PLAIN or kind in _COLLECTIONS and _PLAIN.issuperset(map(type, value))
 
 
 def fields_of(value: Any) -> dict[Any, Any]:
-    """Return the fields of a dict or a dataclass, and none for any other value."""
+    """Return the fields of a dict, dataclass or Struct by their names in JSON, and none for any other value."""
     if isinstance(value, dict):
         return value
     if is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in fields(value)}
+    if isinstance(value, msgspec.Struct):
+        return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
     return {}

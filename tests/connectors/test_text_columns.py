@@ -45,6 +45,10 @@ class Total:
     total: Decimal
 
 
+class Price(msgspec.Struct, rename="camel"):
+    net_total: Decimal
+
+
 def row_for(order: Order) -> dict:
     """Only the last row has a value. The tuple makes every row take the encoder's slow path."""
     return {"id": order.id, "tags": ("a",), "total": CELLS[order.cell]() if order.id == ROWS - 1 else None}
@@ -81,6 +85,12 @@ class Rows(palm.RegisteredServer):
 
     def nested(self, order: Order) -> dict:
         return {"lines": [{"total": Decimal("9.50")}], "id": order.id}
+
+    def with_struct(self, order: Order) -> dict:
+        return {"price": Price(Decimal("9.50")), "id": order.id}
+
+    def with_set(self, order: Order) -> dict:
+        return {"days": {date(2026, 5, 1)}, "id": order.id}
 
     def keyed_by_data(self, order: Order) -> dict:
         return {f"day {order.id}": Decimal("9.50")}
@@ -186,6 +196,8 @@ def test_folders_and_files_share_one_warning_for_each_type(warnings_of, cell, di
     [
         ("rows.mapping", "'total'"),
         ("rows.nested", "'lines.total'"),
+        ("rows.with_struct", "'price.netTotal'"),
+        ("rows.with_set", "'days'"),
         ("sums.unhinted", "'total'"),
         ("totals.add", "'total'"),
         ("rows.keyed_by_data", "and others"),
