@@ -100,14 +100,16 @@ class Report:
 
 def _distinct_findings(result: Result) -> list[Finding]:
     """Leave out the findings that are probably another view of one that stays."""
-    ranked = sorted(result.findings, key=lambda finding: (finding.rank, finding.write_line is None))
+    ranked = sorted(result.findings, key=lambda finding: (finding.rank, not finding.racing_lines))
     if len(result.endpoints) == 2:
         return ranked[:1]  # either request may be held, and each way names other lines for the same missing lock
     distinct: list[Finding] = []
     for finding in ranked:
-        write_lines = [other.write_line for other in distinct if other.kind == finding.kind]
-        is_repetition = bool(write_lines) and finding.write_line in (None, *write_lines)
-        if not is_repetition:
+        alike = [other for other in distinct if other.kind == finding.kind]
+        known_lines = {line for other in alike for line in other.racing_lines}
+        # One stale read usually leads to several writes, and one write may rest on several reads.
+        has_own_lines = bool(finding.racing_lines) and known_lines.isdisjoint(finding.racing_lines)
+        if has_own_lines or not alike:
             distinct.append(finding)
     return distinct
 

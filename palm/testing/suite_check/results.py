@@ -24,7 +24,7 @@ class Finding(Struct):
         lines: The explanation.
         steps: A table of everything that the requests did.
         insert_line: The file and line of the write that raced, if that is an insert.
-        write_line: The line that the report blames for that write, which may be a caller of the former.
+        racing_lines: The files and lines that the report blames for the read and the write, if they are known.
     """
 
     cause: str
@@ -34,7 +34,7 @@ class Finding(Struct):
     lines: list[str]
     steps: list[str]
     insert_line: tuple[str, int] | None = None
-    write_line: tuple[str, int] | None = None
+    racing_lines: list[tuple[str, int]] = field(default_factory=list)
 
     @property
     def id(self) -> str:

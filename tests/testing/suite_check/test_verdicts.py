@@ -139,6 +139,22 @@ def invite():
     assert sorted(blamed) == [("SELECT 1 FROM users", "INSERT"), ("SELECT used FROM limits", "UPDATE")], found
 
 
+def test_one_stale_read_is_one_finding_although_two_functions_write(tmp_path):
+    view = """
+def add_line():
+    run("INSERT INTO lines (order_id) VALUES (1)")
+
+@app.post("/carts")
+def open_cart():
+    if not run("SELECT 1 FROM ledger"):
+        add_line()
+        run("INSERT INTO ledger VALUES (1)")
+    return ""
+"""
+
+    assert check_requests(tmp_path, SHOP + view, TABLES, ["POST /carts"]).titles == ["error: race in POST /carts"]
+
+
 def test_questions_and_harmless_overlaps_pass(tmp_path):
     harmless = ["POST /members", "DELETE /drafts", "POST /orders"]
 

@@ -63,8 +63,8 @@ def finding_of(verdict: Verdict, requests: Sequence[Request], database: Database
     rank = ERRORS.index(verdict.kind) if is_error else len(ERRORS)
     write = None if race is None else race.write.source
     insert_line = (write.file, write.line) if write and race and _is_insert(race.write) else None
-    write_line = None if race is None else race.lines()[1]
-    return Finding(cause, verdict.kind, is_error, rank, lines, all_steps(run.timeline), insert_line, write_line)
+    racing_lines = [] if race is None else [(line.file, line.line) for line in race.lines()[:2] if line is not None]
+    return Finding(cause, verdict.kind, is_error, rank, lines, all_steps(run.timeline), insert_line, racing_lines)
 
 
 def _describe_kill(verdict: Verdict) -> list[str]:
