@@ -276,3 +276,20 @@ def test_warning_of_a_patched_library_still_belongs_to_its_importer(tmp_path):
     found = check(tmp_path, options, asyncpg=library, shop=f"import asyncpg\n{SHOP}", test_shop=SHOP_TESTS)
 
     assert found.summary.endswith("Checked 1 of 1 endpoint that wrote."), found
+
+
+@pytest.mark.parametrize("options", ["", ", isolation_level=None"], ids=["transaction", "autocommit"])
+def test_first_write_still_waits_for_another_writer(tmp_path, options):
+    tests = """
+def test_wait():
+    import sqlite3, threading
+    other = sqlite3.connect("shop.db", check_same_thread=False)
+    other.execute("BEGIN IMMEDIATE")
+    threading.Timer(1, other.rollback).start()  # without the check, any delay below the timeout passes
+    assert app.test_client().post("/extra").status_code == 200
+"""
+    app = with_endpoint("pass").replace('"shop.db"', f'"shop.db", timeout=60{options}')
+
+    found = check(tmp_path, "-k wait", shop=app, test_shop=SHOP_TESTS + tests)
+
+    assert found.summary.endswith("Checked 1 of 1 endpoint that wrote."), found

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -16,6 +16,9 @@ from palm.testing.suite_check.results import NotChecked
 
 if TYPE_CHECKING:
     from palm.testing.simulate import Simulation
+
+MAX_LOCK_WAIT_S = 0.2
+"""How long a copy waits for a commit. A connection with `locking_mode = EXCLUSIVE` would never let it read."""
 
 _TABLES = "SELECT name, sql FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
 
@@ -56,6 +59,18 @@ class SqliteCopy:
         if size > MAX_DATABASE_BYTES:
             raise NotChecked(TOO_LARGE)
         return cls(name, sqlite3.Connection.serialize(connection))
+
+    @classmethod
+    def of_committed(cls, connection: sqlite3.Connection, name: str) -> SqliteCopy:
+        """Do as `of` does, but through another connection if possible.
+
+        Once `connection` has read, its write no longer waits for other writers, but fails with `database is locked`.
+        """
+        if not name.startswith("memory:"):
+            uri = f"{Path(name).as_uri()}?mode=rw"
+            with suppress(sqlite3.Error), closing(sqlite3.Connection(uri, timeout=MAX_LOCK_WAIT_S, uri=True)) as other:
+                return cls.of(other, name)
+        return cls.of(connection, name)
 
     def open(self, sim: Simulation) -> None:
         self.path, self._original = sim.folder / "replay.sqlite", sim.folder / "original.sqlite"

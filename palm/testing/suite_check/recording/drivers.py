@@ -6,6 +6,7 @@ alone can see a database in memory, and the rows of a test's open transaction.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 import weakref
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from palm.testing.suite_check.results import NotChecked
 
 _CONNECT_ARGUMENTS = ("timeout", "detect_types", "isolation_level", "check_same_thread", "factory")
 _ASYNCPG_METHODS = ("execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval")
+_DEFERRED_BEGIN = re.compile(r"(?i)\s*BEGIN\b(?!\s+(IMMEDIATE|EXCLUSIVE))")
 _IDLE, _STATEMENT_IS_RUNNING = 0, 1  # two of libpq's transaction statuses
 _SUPPORTED = frozenset({"psycopg", "psycopg2", "asyncpg", "pysqlite", "aiosqlite", "postgresql", "sqlite"})
 """The names that SQLAlchemy has for these drivers, and Django for their databases."""
@@ -103,14 +105,19 @@ class Drivers:
         """Have SQLite report each statement as it begins, which covers every kind of cursor and thread."""
         name = sqlite.name_of(connection.palm_database, connection.palm_options.get("uri", False))
         reference = weakref.ref(connection)  # a cycle would keep a dropped connection open, and its locks with it
+        previous_sql = ""
 
         def on_statement(sql: str) -> bool:
+            nonlocal previous_sql
             if self._recorder.is_copying:
                 return False
             request = self._recorder.on_statement(sql, name)
             if request is not None and (own := reference()) is not None:
                 with self._recorder.copying(request):
-                    request.copies.append(sqlite.SqliteCopy.of(own, name))
+                    is_committed = not own.in_transaction or _DEFERRED_BEGIN.match(previous_sql)
+                    copy = sqlite.SqliteCopy.of_committed if is_committed else sqlite.SqliteCopy.of
+                    request.copies.append(copy(own, name))
+            previous_sql = sql
             return True
 
         connection.palm_on_statement = on_statement
