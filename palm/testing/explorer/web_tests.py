@@ -26,7 +26,7 @@ def calls_serve_web(test_code: Iterable[object]) -> bool:
 
 
 def serves_one_plain_process(test_code: Iterable[object]) -> bool:
-    """Return whether this code calls `serve_web`, and plainly never with several instances or with `realistic`."""
+    """Return whether this code calls `serve_web`, and never with `realistic` or a literal `instances` above 1."""
     calls = [call for code in _callers_of_serve_web(test_code) for call in _calls_in(code)]
     return bool(calls) and all(_is_plain(keyword) for call in calls for keyword in call.keywords)
 
@@ -42,9 +42,10 @@ def _calls_in(code: CodeType) -> Iterator[ast.Call]:
 
 
 def _is_plain(keyword: ast.keyword) -> bool:
-    if keyword.arg not in ("instances", "realistic", None):  # None stands for `**options`
-        return True
-    return ast.unparse(keyword) in ("instances=1", "realistic=False")
+    if keyword.arg == "instances":
+        # A variable may be 1, and then the test must stay as it was. If it is not, the summary names what is shared.
+        return not isinstance(keyword.value, ast.Constant) or keyword.value.value == 1
+    return keyword.arg != "realistic" or ast.unparse(keyword.value) == "False"
 
 
 def _callers_of_serve_web(test_code: Iterable[object]) -> Iterator[CodeType]:

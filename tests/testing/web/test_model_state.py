@@ -103,6 +103,11 @@ def test_one_instance(sim):
     assert increases(sim.serve_web(shop.app, name="shop", instances=1)) == [2] * 6
 
 @explore(budget_s=0.01, faults=["delay"])
+def test_variable(sim):
+    instances = 1
+    assert increases(sim.serve_web(shop.app, instances=instances)) == [2] * 6
+
+@explore(budget_s=0.01, faults=["delay"])
 def test_realistic(sim):
     assert increases(sim.serve_web(shop.app, realistic=True))[3] == 1
 """
@@ -114,4 +119,4 @@ def test_a_single_process_shares_the_models_with_the_test_unless_it_is_realistic
     (tmp_path / "shop.py").write_text(source)
     (tmp_path / "test_shop.py").write_text(ONE_PROCESS)
     ended = command(tmp_path, "pytest")
-    assert ended.returncode == 0 and "3 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert ended.returncode == 0 and "4 passed" in ended.stdout, ended.stdout + ended.stderr
