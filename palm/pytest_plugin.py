@@ -23,8 +23,6 @@ from typing import TYPE_CHECKING, Any, Callable, Generator, Iterable, Iterator
 
 import pytest
 
-from palm.suite_check_options import add_suite_check_options
-
 if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result
     from palm.scenario.scenario import Scenario
@@ -80,6 +78,24 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     )
     add_suite_check_options(group.addoption)
     parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
+
+
+def add_suite_check_options(add_option: Callable[..., object]) -> None:
+    """Declare the options that `--palm-check` shares with its test runner for Django."""
+    add_option(
+        "--palm-check-budget",
+        type=float,
+        metavar="SECONDS",
+        help="CPU time for the check's replays (default: no limit)",
+    )
+    add_option("--palm-steps", action="store_true", help="show every step of the check's findings")
+    add_option(
+        "--palm-accept",
+        action="append",
+        default=[],
+        metavar="ID",
+        help="accept a finding of the check, and save that in pyproject.toml",
+    )
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

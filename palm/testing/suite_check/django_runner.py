@@ -19,8 +19,8 @@ from django.test.runner import DiscoverRunner
 from django.test.utils import get_runner
 
 from palm.errors import BadRequest
+from palm.pytest_plugin import add_suite_check_options
 from palm.sim.user_code.patching.patches import patched
-from palm.suite_check_options import add_suite_check_options
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.report import Report, load_accepted
 from palm.testing.suite_check.scheduler import Scheduler
