@@ -68,10 +68,9 @@ def test_a_write_is_refused_even_if_setup_ignores_errors(sim, alias, sql):
         sim.postgres(setup=setup)
         sim.serve_web(app)
 
-def test_other_tests_protect_only_the_default_database(sim):
-    with pytest.raises(BadRequest, match="TEST"):
-        sim.postgres(setup=lambda url: run("default", "DELETE FROM rows"))
-    sim.postgres(setup=lambda url: run("kept", "DELETE FROM rows"))
+def test_other_tests_may_write_to_their_files(sim):
+    sim.postgres(setup=lambda url: (run("default", "DELETE FROM rows WHERE id = 0"), run("kept", "DELETE FROM rows")))
+    assert run("kept", "SELECT count(*) FROM rows") == [(0,)]
 
 def test_a_web_test_may_not_even_open_the_default_database(sim):
     with pytest.raises(BadRequest, match="ENGINE"):

@@ -36,7 +36,8 @@ _STATX = struct.Struct("=I76xqI164x")
 @contextmanager
 def protected_sqlite_files() -> Iterator[None]:
     """Raise BadRequest if the block tries to change a developer's database, even if it catches the error."""
-    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+    uses_django = "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
+    if not uses_django or not web_test.is_running():  # in other tests, `setup` may fill such a file on purpose
         yield
         return
     wrapper = import_module("django.db.backends.sqlite3.base").DatabaseWrapper
@@ -50,11 +51,9 @@ def protected_sqlite_files() -> Iterator[None]:
         return sqlite3.SQLITE_DENY
 
     def ensure_connection(connection: Any) -> None:
-        # `migrate` reaches the default alias by mistake. Outside web tests, `setup` may fill another on purpose.
-        is_covered = connection.alias == "default" or web_test.is_running()
-        is_protected = is_covered and _is_developers_file(connection)
+        is_protected = _is_developers_file(connection)
         # The application would write there next. Any other file may be a source of rows for PostgreSQL.
-        if is_protected and connection.alias == "default" and web_test.is_running():
+        if is_protected and connection.alias == "default":
             refused.append(connection)
             raise _refusal(connection)
         super(wrapper, connection).ensure_connection()
