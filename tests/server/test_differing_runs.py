@@ -39,7 +39,7 @@ class Case:
     fault: str = "pause"
     fault_s: float = 6
     then: str = "nothing"
-    """What happens a second after another run has differed."""
+    """The event that follows a second after another run has differed."""
     seed: int = 1
     lease_s: int = LEASE_S
     starts_at: float = 1

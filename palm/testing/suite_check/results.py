@@ -43,7 +43,7 @@ class Finding(Struct):
 
 
 class Checked(NamedTuple):
-    """What a child returns. `gaps` says what a limit has left out."""
+    """The result of a child. `gaps` describes the runs that a limit has left out."""
 
     findings: list[Finding]
     gaps: list[str]

@@ -41,7 +41,7 @@ _SPENT = "the budget was spent; raise --palm-check-budget"
 
 
 class _Job(NamedTuple):
-    """What a child needs besides its own memory. It may have been forked before the request's status was known."""
+    """A child's input, beside its own memory. It may have been forked before the request's status was known."""
 
     status: int
     route: str

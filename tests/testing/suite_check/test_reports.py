@@ -1,4 +1,4 @@
-"""What `pytest --palm-check` prints, and when it fails the command."""
+"""The output and the exit status of `pytest --palm-check`."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from palm.core.message import Failure
 
 @dataclass(eq=False, slots=True)
 class RerunTally:
-    """What has become of the messages of one failed batch. They share this object, and it goes away with them."""
+    """The outcomes of the messages of one failed batch. They share this object, and it goes away with them."""
 
     size: int
     status: int = 0
