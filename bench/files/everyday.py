@@ -50,13 +50,16 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
                 return took_s
 
             systems = {"PALM": start_palm(direct=True), **peers}
+            if name == "rpc":  # for one workload only, because it takes several times as long
+                systems["ordinary"] = start_palm(direct=False)
             for run in [*systems.values()] * warm_up_jobs:
                 clear(out)
                 run()
             seconds = by_system(rounds, {system: partial(checked, run) for system, run in systems.items()})
+            ordinary_seconds = seconds.pop("ordinary", None)
             yield among(f"everyday_{name}", "s", seconds, "Spark", "at most", SHARES_OF_SPARK[name])
-            if name == "rpc":  # once, because it takes several times as long
-                ordinary = seconds | {"PALM": [checked(start_palm(direct=False))]}
+            if ordinary_seconds:
+                ordinary = seconds | {"PALM": ordinary_seconds}
                 yield among("everyday_ordinary", "s", ordinary, "Spark", "at most", ORDINARY_SHARE_OF_SPARK)
 
         for name in SHARES_OF_SPARK:
