@@ -1,7 +1,8 @@
 """The checks that a change must pass. `pip install nox && nox` runs lint, types, import layers and the tests.
 
 `nox --no-venv -s NAME` uses the tools in the active environment and installs nothing. `nox --tags release` runs the
-sessions that precede a release, and continues after a failure.
+sessions that precede a release, and continues after a failure. `nox --tags exhaustive` runs the cases that those sample
+or leave out.
 """
 
 from __future__ import annotations
@@ -25,6 +26,13 @@ nox.options.sessions = ["lint", "types", "imports", "tests"]
 nox.options.reuse_existing_virtualenvs = True
 nox.options.default_venv_backend = "uv|virtualenv"
 
+# NumPy would start a thread for each core, which spins for a while in every process that imports it.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# The tests start thousands of processes, so let them share compiled bytecode.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+PROJECT = tomllib.loads(Path("pyproject.toml").read_text())["project"]
+
 PYTEST = ("pytest", "-p", "no:anyio", "-p", "no:django")
 """The two plugins would slow down every test, and none needs them."""
 
@@ -36,6 +44,8 @@ SEEDS_PER_SCENARIO = 2
 """In each round of `seeds`, which balances the time of the scenarios and the models."""
 IS_MODEL = re.compile(r"^from hypothesis|\bseeds\(|@random_examples|hypothesis_seed", re.MULTILINE)
 """Matches the test files whose examples depend on `--hypothesis-seed`."""
+FILES_PER_SAMPLE = 5
+"""`seeds_sample` runs one of this many models and scenarios."""
 
 SYSTEM_CASES = "5000"
 SWEEP_SEEDS = 200
@@ -164,6 +174,13 @@ def tests(session: nox.Session) -> None:
 
 
 @nox.session(tags=["release"])
+def long_sample(session: nox.Session) -> None:
+    """Run this release's sample of the `long` tests, which tests/support/selections.py picks."""
+    prepare(session)
+    session.run(*PYTEST, "--numprocesses=4", "--timeout=1800", "-m", "release", *session.posargs)
+
+
+@nox.session(tags=["exhaustive"])
 def long(session: nox.Session) -> None:
     """Run the tests marked `long` (`-- tests/languages`: only those of one folder)."""
     prepare(session)
@@ -186,6 +203,22 @@ def packages(session: nox.Session) -> None:
 
 
 @nox.session(tags=["release"])
+def seeds_sample(session: nox.Session) -> None:
+    """Run a fifth of the models and scenarios with one new seed. The release's version determines both."""
+    prepare(session)
+    rng = random.Random(PROJECT["version"].partition(".dev")[0])
+    seed = rng.randrange(1 << 30)
+    first = rng.randrange(FILES_PER_SAMPLE)
+    models = files_matching(IS_MODEL)[first::FILES_PER_SAMPLE]
+    scenarios = scenario_files()[first::FILES_PER_SAMPLE]
+    commands = [
+        (*PYTEST, "--numprocesses=3", f"--hypothesis-seed={seed}", "-m", "not long", *models),
+        ("palm", "simulate", "--keep-going", "--seeds", f"{seed}..{seed}", *scenarios),
+    ]
+    run_each(session, commands)
+
+
+@nox.session(tags=["exhaustive"])
 def seeds(session: nox.Session) -> None:
     """Run the models and scenarios with new seeds for 30 minutes (`-- 5`: 5), and finish the file that is running."""
     prepare(session)
@@ -209,13 +242,12 @@ def commands_with_new_seeds(first_seed: int) -> Iterator[Sequence[str]]:
 @nox.session(python="3.11", tags=["release"])
 def lowest(session: nox.Session) -> None:
     """Run tests with the lowest version that pyproject.toml allows of each library that users install."""
-    project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
-    extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
-    pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
-    pins += [name.replace(">=", "==") for name in project["optional-dependencies"]["dev"] if name.startswith(IN_HINTS)]
+    extras = [names for extra, names in PROJECT["optional-dependencies"].items() if extra not in ("dev", "bench")]
+    pins = [name.replace(">=", "==") for names in (PROJECT["dependencies"], *extras) for name in names]
+    pins += [name.replace(">=", "==") for name in PROJECT["optional-dependencies"]["dev"] if name.startswith(IN_HINTS)]
     prepare(session)
     session.install(*pins)  # a second step, because some development tools declare higher minimums
-    session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))
+    session.run("pytest", "--numprocesses=4", "-m", "not long", *(session.posargs or LOWEST_TESTS))
 
 
 @nox.session(python="3.14", tags=["release"])
@@ -237,7 +269,7 @@ def django6(session: nox.Session) -> None:
 def newest(session: nox.Session) -> None:
     """Run the tests with the newest version of every dependency, as a user would get them, instead of the lock file."""
     session.install("--upgrade", "--editable", ".[dev]")
-    session.run("pytest", *(session.posargs or ("--numprocesses=5", "-m", "not long")))
+    session.run(*PYTEST, "--numprocesses=5", "-m", "not long", *session.posargs)
 
 
 @nox.session
@@ -320,13 +352,22 @@ def fuzz(session: nox.Session) -> None:
 def releases(session: nox.Session) -> None:
     """Run the last two releases' own tests of public behaviour against the working tree (`-- COMMIT`: another's).
 
-    Without arguments, it first compares the scheduling with the last release's.
+    Without arguments, it first compares the scheduling with the last release's, and runs a file that is the same in
+    both releases only once. It leaves a file that the working tree has kept to `newest` and CI.
     """
     prepare(session)
-    commands = [("python", "-m", "tests.released.own_tests", *session.posargs)]
-    if not session.posargs:
-        commands.insert(0, ("python", "-m", "tests.released.scheduling"))
-    run_each(session, commands)
+    own_tests = ("python", "-m", "tests.released.own_tests")
+    if session.posargs:
+        session.run(*own_tests, *session.posargs)
+    else:
+        run_each(session, [("python", "-m", "tests.released.scheduling"), (*own_tests, "--skip-repeated")])
+
+
+@nox.session(tags=["exhaustive"])
+def releases_whole(session: nox.Session) -> None:
+    """Run the last two releases' own tests of public behaviour, including the files that have not changed since."""
+    prepare(session)
+    session.run("python", "-m", "tests.released.own_tests")
 
 
 @nox.session

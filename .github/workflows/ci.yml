@@ -37,8 +37,8 @@ jobs:
         # An empty command runs the tests. The others are the sessions of `nox --tags release`.
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]' || '[
-            "nox -s long", "nox -s packages", "nox -s seeds", "nox -s lowest", "nox -s django6", "nox -s newest",
-            "nox -s releases"
+            "nox -s long_sample", "nox -s packages", "nox -s seeds_sample", "nox -s lowest", "nox -s django6",
+            "nox -s newest", "nox -s releases"
           ]') }}
     runs-on: ubuntu-24.04
     container:

@@ -1,6 +1,8 @@
 """Run releases' own tests of public behaviour against the working tree, by default those of the last two.
 
-    python -m tests.released.own_tests [COMMIT ...] [-- PYTEST ARGUMENTS]
+    python -m tests.released.own_tests [--skip-repeated] [COMMIT ...] [-- PYTEST ARGUMENTS]
+
+`--skip-repeated` leaves out a release's test files that the next release, or else the working tree, has kept unchanged.
 
 A failure counts unless `accepted.py` lists the test, or the test also fails on the release's own code, as it may with
 today's libraries. Releases before 0.4.0 are compared with 0.4.0 instead, because the changelog has their differences.
@@ -8,6 +10,7 @@ today's libraries. Releases before 0.4.0 are compared with 0.4.0 instead, becaus
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -16,6 +19,7 @@ import tempfile
 from pathlib import Path
 
 from tests.released.accepted import ACCEPTED
+from tests.released.repeated import repeated_files
 from tests.released.test_together import RELEASES, ROOT
 
 OLDEST_JUDGE = RELEASES.index("b3be1ae2")
@@ -48,10 +52,29 @@ def start_palm(arguments, stdin, out, errors, host=None):
 
 def main(arguments: list[str]) -> int:
     split = arguments.index("--") if "--" in arguments else len(arguments)
-    releases, options = arguments[:split] or RELEASES[-2:], arguments[split + 1 :] or ["--numprocesses=4"]
-    regressions = [f"{release} {test}" for release in releases for test in regressions_since(release, options)]
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("releases", nargs="*", default=RELEASES[-2:], metavar="COMMIT")
+    parser.add_argument("--skip-repeated", action="store_true", help="leave out the files that a later tree has kept")
+    args = parser.parse_args(arguments[:split])
+    regressions = []
+    for release in args.releases:
+        options = arguments[split + 1 :] or ["--numprocesses=5"]
+        if args.skip_repeated:
+            repeated = files_kept_after(release)
+            print(f"{release}: leaving out {len(repeated)} test files that a later tree has kept", flush=True)
+            options += [f"--ignore={file}" for file in repeated]
+        regressions += [f"{release} {test}" for test in regressions_since(release, options)]
     print(*regressions, f"{len(regressions)} released tests fail without an accepted difference", sep="\n")
     return bool(regressions)
+
+
+def files_kept_after(release: str) -> list[Path]:
+    with tempfile.TemporaryDirectory() as earlier, tempfile.TemporaryDirectory() as later:
+        extract(release, Path(earlier), "tests")
+        if release == RELEASES[-1]:
+            return repeated_files(Path(earlier), ROOT)
+        extract(RELEASES[RELEASES.index(release) + 1], Path(later), "tests")
+        return repeated_files(Path(earlier), Path(later))
 
 
 def regressions_since(release: str, options: list[str]) -> list[str]:
