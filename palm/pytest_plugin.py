@@ -157,6 +157,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
+    # These hooks import the simulator, which would slow down a suite that does not use it.
     if "palm.testing.simulate" in sys.modules or any(map(_is_simulated, session.items)):
         from palm.testing.explorer import pytest_web
 

@@ -1,4 +1,8 @@
-"""Finds the function calls in a timeline that acted on data which another call had changed since they read it."""
+"""Finds the function calls in a timeline that acted on data which another call had changed since they read it.
+
+A failed run may have hundreds of steps, of which three explain a race: a read, another call's write, and a write that
+relied on the read. Many such races are harmless, so they are ranked for the report.
+"""
 
 from __future__ import annotations
 

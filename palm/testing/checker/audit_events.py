@@ -43,6 +43,7 @@ _HARMLESS_PATH = re.compile(r"/dev/(null|tty|stdout|stderr)$|.*/__pycache__(/|$)
 def affects_other_process(event: str, arguments: tuple[Any, ...]) -> bool:
     """Whether an event starts a process, or sends a signal to another."""
     if event == "os.kill":
+        # Signal 0 only asks whether the process exists.
         return arguments[0] != os.getpid() and bool(arguments[1])
     return event in _PROCESS_EVENTS
 
@@ -56,6 +57,7 @@ def changed_paths(event: str, arguments: tuple[Any, ...]) -> list[str]:
     paths = []
     for position, folder_position in _FILE_EVENTS.get(event, ()):
         path, folder = arguments[position], None if folder_position is None else arguments[folder_position]
+        # An integer is a file descriptor, whose path had an event when it was opened.
         if not isinstance(path, int):
             paths.append(os.fsdecode(path) if folder in (None, -1) else path_in_folder(folder, path))
     return paths

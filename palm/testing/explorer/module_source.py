@@ -88,6 +88,7 @@ def _used_by(code: list[ast.stmt]) -> Uses:
         match node:
             case ast.Name(id=name):
                 add(uses.names, name, node.lineno)
+            # `sim.redis` is the simulation's method, and must not share a variable of the same name.
             case ast.Attribute(value=owner, attr=name) if getattr(owner, "id", "") != "sim":
                 add(uses.attributes, name, node.lineno)
             case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name), args=args) if name in _TAKE_NAMES:

@@ -60,6 +60,7 @@ MAX_STAGGERS = 4
 FIRST_REROUTE_PRIORITY, REROUTE_WEIGHT = -0.05, 0.01
 """Five reroutes precede all faults. The others mix with the first round, so that a long test still gets faults."""
 PROBE_PRIORITY = -1
+"""The probe runs first, because its outcome decides the order of the other faults. See `Search._advance_probe`."""
 DEFERRED_WEIGHT = 1_000
 """Added to the weight of a fault that would only end the test early. It still precedes those that are ranked last."""
 

@@ -43,6 +43,7 @@ class SharedChanges:
 
     def _before_switch(self, leaving: object) -> None:
         for variable in [variable for variable in self._variables if variable.has_changed()]:
+            # The test's own changes are not reported.
             if leaving is None:
                 variable.read()
             else:

@@ -1,4 +1,8 @@
-"""`Ledger`: the folder through which pytest's workers divide the requests among them, and collect their results."""
+"""`Ledger`: the folder through which pytest's workers divide the requests among them, and collect their results.
+
+Under pytest-xdist, tests in several processes send the same kind of request, and one replay of it is enough. Creating a
+file is atomic, so the workers can agree on that without a lock or a server.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Merges the results of all replays into one report, which says what was found and what was not checked."""
+"""Merges the results of all replays into one report, which says what was found and what was not checked.
+
+One bug, such as a race in a middleware, can appear in many endpoints, so findings are grouped by their cause. The
+unchecked endpoints are listed because a report without findings would otherwise suggest that they are correct.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,7 @@ class Report:
 
     @property
     def has_failed(self) -> bool:
+        # A check that covered nothing must not pass in CI.
         return bool(self._errors) or not self._checked
 
     def lines(self, command_for: Callable[[str], str], *, shows_steps: bool) -> list[str]:

@@ -1,4 +1,8 @@
-"""Decides which of the tests' requests are replayed, forks a child for each, and runs the children between tests."""
+"""Decides which of the tests' requests are replayed, forks a child for each, and runs the children between tests.
+
+A suite may send thousands of requests, and checking one takes many runs. Most of them take the same path through the
+application, so only the first of each `Request.kind` is checked.
+"""
 
 from __future__ import annotations
 
@@ -148,6 +152,7 @@ class Scheduler:
             self._note_unchecked(request, "no write was seen")
 
     def _plan_single(self, request: Request) -> _Pending | None:
+        # After a refused request, keep the early forks for one that the application accepts.
         if not request.is_refused:
             self._early_forks_left[request.shape] = 0
         claim = request.endpoint, request.kind
@@ -165,6 +170,7 @@ class Scheduler:
         previous = self._previous
         if previous is None or previous.is_asgi != request.is_asgi or previous.database != request.database:
             return
+        # Pairs are too many to try them all, and those that write to a common table are the likeliest to race.
         if {write.table for write in previous.writes}.isdisjoint(write.table for write in request.writes):
             return
         claim = f"before {request.endpoint}", previous.endpoint
@@ -243,6 +249,7 @@ class Scheduler:
             self._early_forks_left[replay.requests[0].shape] = MAX_EARLY_FORKS
 
     def _learn_preambles(self, result: Result) -> None:
+        """Note the inserts that race in several endpoints. They probably belong to a middleware, and not to a view."""
         for finding in result.findings if len(result.endpoints) == 1 else ():
             if finding.insert_line is not None:
                 endpoints = self._endpoints_by_insert.setdefault(finding.insert_line, set())

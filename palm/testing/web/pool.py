@@ -1,4 +1,8 @@
-"""Starts the processes of a web application, and chooses one for each request, as a load balancer does."""
+"""Starts the processes of a web application, and chooses one for each request, as a load balancer does.
+
+A framework's test client runs every request in one process, which hides the bugs of state that is kept in memory, such
+as a stale cache. Here, successive requests go to different processes.
+"""
 
 from __future__ import annotations
 

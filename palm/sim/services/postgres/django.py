@@ -1,4 +1,8 @@
-"""Points Django's PostgreSQL databases at the simulation's PostgreSQL server."""
+"""Points Django's PostgreSQL databases at the simulation's PostgreSQL server.
+
+Django connects to the databases in its settings, and never sees the URL that `sim.postgres()` returns. So the settings
+are changed while the simulation runs, and the project needs no change.
+"""
 
 from __future__ import annotations
 

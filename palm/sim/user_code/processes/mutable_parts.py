@@ -1,4 +1,8 @@
-"""Finds the mutable parts of an object graph, and reads and overwrites their contents in place."""
+"""Finds the mutable parts of an object graph, and reads and overwrites their contents in place.
+
+Simulated processes share one interpreter, but each needs its own state of the user's modules. A copy of an object would
+not reach the code that already refers to it, so `process_globals` swaps the object's contents instead.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Copies a test's PostgreSQL database through the application's connection, into the simulator's own server."""
+"""Copies a test's PostgreSQL database through the application's connection, into the simulator's own server.
+
+Replays must commit, so they cannot use the test's database. And a test's rows are often in a transaction that never
+commits, so no other connection could read them.
+"""
 
 from __future__ import annotations
 

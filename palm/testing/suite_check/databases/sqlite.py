@@ -1,4 +1,7 @@
-"""`SqliteCopy`: a test's SQLite database. In a replay it is always a file, which two processes can open."""
+"""`SqliteCopy`: a test's SQLite database. In a replay it is always a file, which two processes can open.
+
+Replays must commit, and each must begin with the same rows. So they run on a copy, which is restored between them.
+"""
 
 from __future__ import annotations
 

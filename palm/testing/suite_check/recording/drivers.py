@@ -114,6 +114,7 @@ class Drivers:
             request = self._recorder.on_statement(sql, name)
             if request is not None and (own := reference()) is not None:
                 with self._recorder.copying(request):
+                    # Right after a plain BEGIN, the transaction has neither changes nor a lock.
                     is_committed = not own.in_transaction or _DEFERRED_BEGIN.match(previous_sql)
                     copy = sqlite.SqliteCopy.of_committed if is_committed else sqlite.SqliteCopy.of
                     request.copies.append(copy(own, name))

@@ -1,4 +1,8 @@
-"""`Request`: one request of a test, with all that is needed to send it again."""
+"""`Request`: one request of a test, with all that is needed to send it again.
+
+Replaying every request would take too long, so requests are grouped by their endpoint and by the tables that they
+write. The drivers see only SQL text, so this module also recognizes the writes in it.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from typing import Any, NamedTuple
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 
 _COMMENTS = r"(?:\s+|--[^\n]*|/\*.*?\*/)*+"
+# After `WITH`, the write may come anywhere, but `FOR UPDATE` and `FOR NO KEY UPDATE` only lock rows.
 _WRITE = re.compile(
     rf"""{_COMMENTS}
     (?:WITH\b.*?(?<!FOR\ )(?<!KEY\ )\b)?
@@ -20,6 +25,7 @@ _WRITE = re.compile(
 )
 _STRING = re.compile(r"'[^']*'")
 _ID_SEGMENT = re.compile(r"(?<=/)(?!v\d+\b)[^/]*\d[^/]*")
+"""A path segment with a digit, unless it is an API version such as `v2`."""
 
 
 class Write(NamedTuple):

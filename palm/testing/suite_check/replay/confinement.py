@@ -1,4 +1,8 @@
-"""Keeps a forked child away from everything that belongs to the tests: their connections, files and services."""
+"""Keeps a forked child away from everything that belongs to the tests: their connections, files and services.
+
+A fork inherits the test's sockets, open files and shared memory, and a replay repeats the request's side effects many
+times. It could otherwise corrupt a connection that later tests use, or call a real service.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +86,7 @@ class Parent:
             resource.setrlimit(resource.RLIMIT_CPU, (MAX_CPU_S, MAX_CPU_S))
         sys.settrace(None)  # coverage would measure for nobody
         warnings.simplefilter("ignore")
+        # An async test forks inside its event loop, and asyncio allows only one running loop in a thread.
         asyncio._set_running_loop(None)
         if (pycurl := sys.modules.get("pycurl")) is not None and isinstance(pycurl.Curl, type):
             vars(pycurl)["Curl"] = lambda: self._refuse("use pycurl, whose sockets cannot be simulated")

@@ -1,4 +1,7 @@
-"""Explains a verdict: what differs from a serial order, which lines raced, and how that is usually fixed."""
+"""Explains a verdict: what differs from a serial order, which lines raced, and how that is usually fixed.
+
+The user wrote no assertion for this check, so a finding must show by itself why the outcome is wrong.
+"""
 
 from __future__ import annotations
 

@@ -38,6 +38,7 @@ HUNG = 504
 
 _POLL_INTERVAL_S = 0.001
 _STATEMENT_START = re.compile(r"[A-Za-z_\"`.,* ]{0,60}")
+"""The SQL before its first value, because values may differ from run to run."""
 
 
 class Answer(NamedTuple):

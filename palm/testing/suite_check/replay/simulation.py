@@ -1,4 +1,8 @@
-"""Sets up the simulation in which a child replays a request, and checks the request in it."""
+"""Sets up the simulation in which a child replays a request, and checks the request in it.
+
+The test ran its application in one process, on the test's own database. In production, processes share a database but
+no memory. So each simulated process gets its own globals and connections, which lead to a copy of the database.
+"""
 
 from __future__ import annotations
 
@@ -153,6 +157,7 @@ class _SqliteFiles:
         path = name if name in self._in_memory else simulated_sqlite.path_of(database, is_uri)
         if not path or Path(path).is_relative_to(self._folder):
             return database
+        # A file name has at most 255 bytes, and SQLite appends suffixes to it.
         copy = self._folder / quote(path, safe="")[-200:]
         if copy not in self._copies:
             self._copies.add(copy)

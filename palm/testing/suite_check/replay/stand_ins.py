@@ -264,6 +264,7 @@ def _class(module: str, name: str) -> type | None:
 
 def _is_closed(connection: Any) -> bool:
     try:
+        # SQLite has no attribute `closed`. `total_changes` is never negative, and is read only to see if that raises.
         return bool(getattr(connection, "closed", False)) or getattr(connection, "total_changes", 0) < 0
     except (sqlite3.ProgrammingError, ValueError):  # the errors of sqlite3 and aiosqlite once they are closed
         return True

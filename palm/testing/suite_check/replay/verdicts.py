@@ -1,4 +1,9 @@
-"""Chooses the runs for a request, and judges each: its outcome must be that of some serial order."""
+"""Chooses the runs for a request, and judges each: its outcome must be that of some serial order.
+
+No test says what two overlapping requests should do, so the same requests, sent one after the other, define the right
+answer. Times and random values differ even between serial runs. A *twin* repeats a serial run a little later, and the
+values that differ in it are masked.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +89,7 @@ class Judge:
     def verdicts(self) -> Iterator[Verdict]:
         for order, serial in self._serial_runs.items():
             spans = [call.ended_ns - call.began_ns for call in serial.timeline.executions if call.ended_ns]
+            # Long enough for the other request to run to its end meanwhile.
             hold_ns = MIN_HOLD_NS + 2 * max(spans, default=0)
             for moment in self._moments_to_hold(serial.statements(0)):
                 run = self._runs.overlapped(order, moment, hold_ns)
@@ -112,6 +118,7 @@ class Judge:
         return chosen if self._is_pair else chosen + reads[: max(0, MIN_OVERLAPS - len(chosen))]
 
     def _judge_overlap(self, run: Run) -> Verdict | None:
+        # Masks cost further runs, so they are learned only when a difference needs them.
         if not self._is_explained(run):
             self._learn_masks()
         if not self._is_explained(run):
@@ -183,6 +190,7 @@ class Judge:
 
     def _try_kills(self) -> Iterator[Verdict]:
         """A state between two commits is wrong only if sending the request again does not repair it."""
+        # A kill after the last commit cannot lose a write.
         early_commits = sum(map(Commits().is_commit, self._serial_runs[0, 1].statements(0))) - 1
         if early_commits > MAX_KILLS:
             self._note_gap(f"it was killed after only {MAX_KILLS} of its {early_commits + 1} commits")
