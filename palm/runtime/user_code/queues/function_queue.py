@@ -186,8 +186,11 @@ class FunctionQueue:
             if items and (items[0].tries > 1 or self._waiting[0].tries > 1):
                 break  # a message that may have failed a whole batch is retried alone
             item = self._waiting.popleft()
-            if not self._report_if_unwanted(item):
+            status = self._runner.skip_status(item.invocation, item.index)
+            if status is None:
                 items.append(item)
+            else:
+                self._report(item, status)
         return items
 
     def _report_if_unwanted(self, item: RunningMessage) -> bool:
@@ -293,25 +296,26 @@ class FunctionQueue:
                     self._report_timeouts(call)
             elif not call.is_reported:
                 call.is_reported = True
-                reruns = []
-                for index, item in enumerate(call.items):
-                    self._stats.run_time_ns += call.run_time_ns
-                    if type(outcomes[index]) is Rerun:
-                        item.is_rerun = True
-                        reruns.append(item)
-                    else:
-                        self._report_return(item, outcomes[index])
-                if reruns:
-                    self._reruns.add(reruns)
+                self._report_returns(call, outcomes)
         self._dispatch()
 
-    def _report_return(self, item: RunningMessage, outcome: Any) -> None:
-        if item.tally is not None:
-            self._reruns.advice.on_outcome(item.tally, outcome)
-        if isinstance(outcome, Raised):
-            self._report(item, outcome)
-        else:
-            self._context.reporter.finish_returned(item.invocation, item.index, outcome)
+    def _report_returns(self, call: _Call, outcomes: Sequence[Any]) -> None:
+        self._stats.run_time_ns += call.run_time_ns * len(call.items)
+        shares_frame = len(call.items) > 1
+        reruns = []
+        for item, outcome in zip(call.items, outcomes, strict=True):
+            if type(outcome) is Rerun:
+                item.is_rerun = True
+                reruns.append(item)
+                continue
+            if item.tally is not None:
+                self._reruns.advice.on_outcome(item.tally, outcome)
+            if shares_frame or isinstance(outcome, Raised):
+                self._report(item, outcome)
+            else:
+                self._context.reporter.finish_returned(item.invocation, item.index, outcome)
+        if reruns:
+            self._reruns.add(reruns)
 
     def _report(self, item: RunningMessage, outcome: Any) -> None:
         if isinstance(outcome, Raised):
