@@ -60,6 +60,11 @@ class ResultDecoder:
         """Learn from the registry how the route encodes its results."""
         self.source_form, self.has_marks = form_of_results(directory, route), results_have_marks(directory, route)
 
+    def read_source_form(self, directory: Directory, route: Route) -> None:
+        """Learn how the route encodes strings, which matters only if the `returns` type can be one."""
+        if self._form is not StringForm.OTHER:
+            self.source_form = form_of_results(directory, route)
+
     def column_decoder(self, results: Sequence[bytes]) -> Callable[[bytes], Any]:
         """Return a function that decodes each of `results` with the least overhead, but raises any exception."""
         if self._codec is None:

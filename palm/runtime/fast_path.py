@@ -105,13 +105,15 @@ class IdleFastPath:
         return call, plan.queue.runner.run_each(call, call.work, (0,)), partial(self._done, plan, call)
 
     def _plan(self, header: Header) -> _Plan | None:
+        function, invoker = header.target.function, self._scheduler.invoker
+        queue = invoker.queues.get(function)
+        if not isinstance(queue, PlainQueue) or queue.runner.awaits:
+            return None
+        if header.early:  # a stream needs a recorded call
+            return None
         known = self._node.plan_unrecorded(header)
         idle = None if known is None else self._scheduler.idle_run_queue(header)
         if known is None or idle is None:
-            return None
-        function, invoker = header.target.function, self._scheduler.invoker
-        queue = invoker.queues[function]
-        if not isinstance(queue, PlainQueue) or header.early:  # a stream needs a recorded call
             return None
         plan = self._plans[header] = _Plan(*known, queue, *idle, invoker.stats_of[function])
         return plan

@@ -25,7 +25,7 @@ from palm.messaging.dead_letters.file_store import DeadLetterStore
 from palm.messaging.missing_servers import WAIT_WARNING_S, MissingServerReporter
 from palm.messaging.options import CallSpec, encode_affinity
 from palm.messaging.origin import CANCELLATION_POLL_S, Origin, Stop
-from palm.messaging.payloads import ResultDecoder, encoded_payload, form_of_results, results_have_marks
+from palm.messaging.payloads import ResultDecoder, encoded_payload, results_have_marks
 from palm.messaging.steps import EngineHandle, Steps, Wake, client_closed_error
 from palm.messaging.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.payloads.codecs import form_of_value
@@ -284,7 +284,7 @@ class Call:
         decoder = self._decoder
         if decoder is None:
             return answer
-        decoder.source_form = form_of_results(self._engine.directory, self._route)
+        decoder.read_source_form(self._engine.directory, self._route)
         return decoder.decode(0, answer, self._route[-1])
 
     def finish(self) -> Steps[Any]:
