@@ -24,6 +24,7 @@ from palm.errors import ClientClosed
 from palm.net.threads.blocking_call import BlockingCall
 from palm.net.threads.executor import MAX_BORROWING_ITEMS, ThreadExecutor
 from palm.net.threads.shared_loop import SharedLoop
+from palm.net.threads.stream_signal import StreamSignal
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
 LONG_S = 20.0
@@ -171,6 +172,123 @@ def test_only_call_reports_its_outcome_itself_unless_the_loop_is_busy(
         may_return.set()
         assert same_thread.get(timeout=LONG_S) == (loop_state == "asleep")
         assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
+
+
+def on_each_listen(shared: SharedLoop, action: Callable[[], object]) -> None:
+    """Call `action` whenever a listener is about to wait for the sockets."""
+
+    def listen(timeout_s: float) -> None:
+        action()
+        SharedLoop.listen(shared, timeout_s)
+
+    shared.listen = listen
+
+
+def always_lend(shared: SharedLoop) -> None:
+    """Make borrowers wait for the loop, so that a test does not depend on whether it is already asleep."""
+    shared.borrow = lambda wait=True: SharedLoop.borrow(shared)
+
+
+@contextmanager
+def listening_pool(shared: SharedLoop) -> Iterator[tuple[ThreadExecutor, threading.Thread]]:
+    """Yield an executor and its only pool thread, which is reading the sockets. Closing must end that thread."""
+    listeners: SimpleQueue[threading.Thread] = SimpleQueue()
+    always_lend(shared)
+    on_each_listen(shared, lambda: listeners.put(threading.current_thread()))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("palm.net.threads.executor.LISTEN_S", 10 * LONG_S)
+        executor = ThreadExecutor(shared.loop, "letters")
+        shared.submit(lambda: executor.execute_in_threads(str, [0], lambda index, outcome: None))
+        thread = listeners.get(timeout=LONG_S)
+        yield executor, thread
+        assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
+        thread.join(LONG_S)
+        assert not thread.is_alive()
+
+
+@needs_epoll
+def test_pool_thread_reads_runs_and_reports_the_next_call() -> None:
+    threads: SimpleQueue[threading.Thread] = SimpleQueue()
+
+    def record(*_: object) -> None:
+        threads.put(threading.current_thread())
+
+    def on_request() -> None:
+        record()
+        executor.execute_in_threads(record, [0], record)
+
+    with running() as shared, listening_pool(shared) as (executor, thread), watched_socket(shared, on_request) as ours:
+        ours.send(b"x")
+        assert [threads.get(timeout=LONG_S) for _ in range(3)] == [thread] * 3
+
+
+@needs_epoll
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_items_from_the_loop_run_concurrently_while_a_pool_thread_listens(count: int) -> None:
+    """The listener takes one of them, and the loop reads the sockets while they run."""
+    barrier, read = threading.Barrier(count + 1), threading.Event()
+    with running() as shared, listening_pool(shared) as (executor, _), watched_socket(shared, read.set) as ours:
+
+        def function(item: object) -> None:
+            barrier.wait(LONG_S)
+            read.wait(2 * LONG_S)
+
+        shared.submit(lambda: executor.execute_in_threads(function, range(count), lambda index, outcome: None))
+        barrier.wait(LONG_S)
+        ours.send(b"x")
+        assert read.wait(LONG_S)
+
+
+@needs_epoll
+@pytest.mark.parametrize("other_work", ["none", "job", "call"])
+def test_reader_of_a_stream_leaves_the_sockets_when_the_client_gets_other_work(other_work: str) -> None:
+    jobs, readers = ["stream"], []
+
+    def on_frame() -> None:
+        readers.append(threading.get_ident())
+        if other_work == "job":
+            jobs.append("map")
+        if other_work == "call":
+            shared.callers.add(1)
+        if len(readers) == 2:
+            result.set()
+
+    with running() as shared, watched_socket(shared, on_frame) as ours:
+        always_lend(shared)
+        on_each_listen(shared, lambda: readers or ours.send(b"xx"))
+        result = StreamSignal(shared, lambda: len(jobs) == 1)
+        assert result.wait(LONG_S)
+    assert [reader == threading.get_ident() for reader in readers] == [True, other_work == "none"]
+
+
+@needs_epoll
+@pytest.mark.parametrize("event", ["set", "close"])
+def test_reader_of_a_stream_is_woken_by_another_thread(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("palm.net.threads.stream_signal.MAX_LISTEN_S", 2 * LONG_S)
+    is_listening = threading.Event()
+    with ThreadPoolExecutor(1) as reader:
+        with running() as shared:
+            always_lend(shared)
+            on_each_listen(shared, is_listening.set)
+            result = StreamSignal(shared, lambda: True)
+            was_set = reader.submit(result.wait, 2 * LONG_S)
+            assert is_listening.wait(LONG_S)
+            if event == "set":
+                result.set()
+                assert was_set.result(LONG_S)
+        result.set()
+        assert was_set.result(LONG_S)
+
+
+@needs_epoll
+def test_ctrl_c_interrupts_the_reader_of_a_stream_and_leaves_the_loop_usable() -> None:
+    with running() as shared:
+        always_lend(shared)
+        on_each_listen(shared, lambda: signal.raise_signal(signal.SIGINT))
+        with pytest.raises(KeyboardInterrupt):
+            StreamSignal(shared, lambda: True).wait(LONG_S)
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        assert not shared.listener and is_called(shared, shared.submit)
 
 
 def test_call_works_without_linux_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
