@@ -10,7 +10,7 @@ from botocore import utils
 
 from palm import ConnectorError
 from palm.connectors.files.storage.locations import Location
-from palm.connectors.files.storage.s3_requests import _parse_timestamp
+from palm.connectors.files.storage.s3_session import MIN_EXPECT_BYTES, _parse_timestamp
 from tests.connectors.test_failing_requests import client, running_store, s3
 from tests.connectors.test_reading_files import read
 
@@ -56,6 +56,21 @@ def test_name_that_looks_like_a_glob_is_still_found(s3, path):
     s3.put("in [1]/a[1].txt", b"literal")
     s3.put("in 1/a1.txt", b"matched")
     assert read(s3.files(path, format="whole"))[0] == [b"literal"]
+
+
+def test_only_a_large_upload_waits_for_the_store_and_no_other_header_differs(s3):
+    location = s3.files("out/{id}")._locate(is_output=True)
+    contents = {"small": bytes(MIN_EXPECT_BYTES - 1), "large": bytes(MIN_EXPECT_BYTES)}
+    headers = []
+    s3.refusal = lambda request: headers.append(set(request.headers.keys()))
+
+    for name, content in contents.items():
+        with location.create(name) as file:
+            file.write(content)
+
+    small, large = headers
+    assert large - small == {"Expect"}
+    assert s3.contents("out/") == {f"out/{name}": content for name, content in contents.items()}
 
 
 @pytest.mark.parametrize("has_own_session", [False, True])

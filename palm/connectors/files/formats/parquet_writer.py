@@ -317,9 +317,10 @@ def table_of(
     """Raises ResultRejected if a value would change. `hinted` are the columns of the function's return hint."""
     arrays = []
     for field in schema:
-        values = [row.get(field.name) for row in rows]
+        name = field.name  # pyarrow builds a new string for each access
+        values = [row.get(name) for row in rows]
         try:
-            arrays.append(to_array(values, _at(types, field.name), field, is_widened=field.name in widened))
+            arrays.append(to_array(values, _at(types, name), field, is_widened=name in widened))
         except ValueError as error:
             remedy = _remedy_for(error, has_hint=field.name in hinted)
             raise ResultRejected(

@@ -22,7 +22,8 @@ from typing import Any, BinaryIO, Callable, Hashable, Iterator, Mapping, NamedTu
 from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
-from palm.connectors.files.storage.s3_requests import may_have_objects, use_fast_date_parser
+from palm.connectors.files.storage.s3_requests import may_have_objects
+from palm.connectors.files.storage.s3_session import use_fast_session
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
 from palm.named_jobs.azure_containers import CONTAINER_PATTERN, without_container
@@ -151,7 +152,7 @@ class Location:
         if self.has_buckets:  # fsspec shares its instances, and with them listings that never expire
             self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
         if self.is_s3:
-            use_fast_date_parser(self.fs)
+            use_fast_session(self.fs)
         self._used_prefixes: dict[str, bool] = {}
         self._globs: set[str] = set()
         """The paths with wildcards that are known not to be the name of a file or directory."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from datetime import datetime
 from typing import Any, Iterator, Sequence
 
 MAX_KEYS = 1000
@@ -96,26 +94,3 @@ def is_archived(error: OSError) -> bool:
     """Whether S3 has refused to read an object because it is in Glacier or in another archive."""
     response = getattr(error.__cause__, "response", None)
     return isinstance(response, dict) and response.get("Error", {}).get("Code") == "InvalidObjectState"
-
-
-def use_fast_date_parser(fs: Any) -> None:
-    """Give a filesystem that has no session yet the one that it would create, but with a faster parser for dates.
-
-    botocore's own takes four fifths of a listing's CPU time. A session from the user stays as it is.
-    """
-    if getattr(fs, "session", True) is not None:
-        return
-    from aiobotocore.session import AioSession
-
-    session = AioSession(**fs.kwargs)
-    session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_timestamp)
-    fs.session = session
-
-
-def _parse_timestamp(value: Any) -> Any:
-    if isinstance(value, str) and value.endswith("Z"):  # to botocore, digits alone are a Unix time
-        with suppress(ValueError):
-            return datetime.fromisoformat(value)
-    from botocore.utils import parse_timestamp
-
-    return parse_timestamp(value)
