@@ -102,6 +102,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         conclusions: What other workers know about the split's file, or None if the client cannot share surveys.
         survey: If it is set, the worker only makes this survey of the split's file.
         allows_new_chunks: Whether no worker of release 0.7.0 will get the rest. See `palm.direct.chunk_marks`.
+        known_directories: See `Location`. Releases up to 0.11.0 lack it, so the worker then asks the bucket.
     """
 
     split: InputSplit
@@ -121,6 +122,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     conclusions: Conclusions | None = None
     survey: Survey | None = None
     allows_new_chunks: bool = False
+    known_directories: dict[str, bool] = {}
 
 
 class Failed(Struct, frozen=True):

@@ -93,7 +93,7 @@ def test_later_turns_repeat_no_request_for_the_glob_or_the_files_ahead(sim, stor
     assert run_job(sim, True) == list(range(100))
     turns = len(list(sim.folder.glob("out/*.jsonl")))
     assert turns > 3 and len(store.select(prefix="in/f")) <= 200 + 2 * turns
-    assert sum(request.process.startswith("rows") for request in store.select(prefix="in/*")) == 1
+    assert not any(request.process.startswith("rows") for request in store.select(prefix="in/*"))
 
 
 def test_turn_does_not_fetch_the_files_that_it_has_no_time_for(sim, store):

@@ -60,6 +60,7 @@ class InputFiles:
         self.text_columns: set[str] = set()
         self.total_bytes = 0
         self.is_in_bucket = location.has_buckets
+        self.known_directories = location.known_directories
         self._location = location
         self._finished = finished
         self._files = {file.name: file for file in stored}

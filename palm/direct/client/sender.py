@@ -184,6 +184,7 @@ class SplitSender:
             conclusions=self._surveys.conclusions_for(split),
             survey=survey,
             allows_new_chunks=self._workers.must_be_current,
+            known_directories=self._plan.inputs.known_directories,
         )
 
     @property

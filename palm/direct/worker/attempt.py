@@ -60,6 +60,8 @@ class Attempt:
         self._instance.note_split_progress(self._request.functions[0])
         known = self._worker.answers_for(self._message.effect.batch.header.job)
         source = SplitInput(self._worker, self._request, self._types, self._step, self._answer, known)
+        if self._is_sure_to_run_rows():
+            source.start_downloads()  # they overlap with the requests that check the sinks
         sinks = self._open_sinks()
 
         if self._request.survey is not None:
@@ -107,6 +109,11 @@ class Attempt:
         return sinks
 
     # -- dividing -----------------------------------------------------------------------------------------------------
+
+    def _is_sure_to_run_rows(self) -> bool:
+        if self._request.survey is not None or self._request.piece_bytes:
+            return False
+        return not self._has_crashed_workers()
 
     def _divide(self, source: SplitInput) -> list[InputSplit]:
         """Return the pieces that replace the split, or none if it is to run here."""

@@ -40,8 +40,13 @@ class SplitInput:
         """The range that is being read. Its file must be checked again afterwards."""
         step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
         worker.allowed.check_url(request.url)
+        known.is_directory.update(request.known_directories)
         self._location = InputLocation(request.url, worker.cache, known.is_directory)
-        self._small_files = SmallFiles(worker, request, self._location, known.downloaded_at)
+        self._small_files = SmallFiles(worker, request, self._location, known)
+
+    def start_downloads(self) -> None:
+        """Begin to download the first small files for `blocks`, without waiting for them."""
+        self._small_files.start()
 
     def blocks(self, block_size: BlockSize, *, as_columns: bool) -> Iterator[Rows]:
         """Yield the rows of all ranges, and call `finish` afterwards. See `RangeReader.blocks`."""

@@ -13,7 +13,7 @@ from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.connectors.files.storage.read_ahead import Download, ReadAhead, is_recent, small_file_bytes
 from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
-from palm.direct.worker.worker import Worker
+from palm.direct.worker.worker import BucketAnswers, Worker
 
 MIN_TURN_FILES = 4
 """The window that the end of a turn leaves, because a turn continues until its first row has ended."""
@@ -22,10 +22,9 @@ MIN_TURN_FILES = 4
 class SmallFiles:
     """The downloads of one attempt. A file that has been cut or begun is left to be read in ranges."""
 
-    def __init__(
-        self, worker: Worker, request: SplitRequest, location: Location, downloaded_at: dict[Hashable, float]
-    ) -> None:
-        self._downloaded_at = downloaded_at
+    def __init__(self, worker: Worker, request: SplitRequest, location: Location, known: BucketAnswers) -> None:
+        self._known = known
+        self._downloaded_at = known.downloaded_at
         self._worker = worker
         self._request = request
         self._location = location
@@ -33,7 +32,11 @@ class SmallFiles:
         max_bytes = small_file_bytes(selects_columns="select" in request.options)
         self._read_ahead = ReadAhead(location, list(map(_listed_file, request.split.ranges)), self._fetch, max_bytes)
         self._taken = deque[FileInfo]()
-        self._began_at = 0.0
+        self._began_at = time.monotonic()
+
+    def start(self) -> None:
+        """Start as many downloads as suited the function at the end of this worker's previous split."""
+        self._read_ahead.start(self._known.window_files)
 
     def take(self, index: int, max_files: int | None) -> Download[FileInfo] | None:
         """Give the location the content of the range with this index. Returns None if it has not been downloaded.
@@ -41,10 +44,9 @@ class SmallFiles:
         `max_files` comes from `BlockSize.max_files_ahead`.
         """
         self._location.downloaded = {}
-        if index == 0:
-            self._began_at = time.monotonic()
         reachable = self._estimate_reachable_files(index)
         taken = self._read_ahead.take(index, min(reachable, max_files or reachable))
+        self._known.window_files = self._read_ahead.last_window_files
         if taken is None:
             return None
         file = taken.value

@@ -5,7 +5,6 @@ fsspec reads up to 50 MiB ahead in each file that it opens, and a job opens a fi
 
 from __future__ import annotations
 
-import glob
 import io
 import time
 from contextlib import contextmanager, suppress
@@ -32,8 +31,7 @@ class InputLocation(Location):
     """The input of one attempt, with the worker's own credentials. Call `expect` before opening a file."""
 
     def __init__(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> None:
-        self._known_directories = known_directories
-        super().__init__(url, {})
+        super().__init__(url, {}, known_directories=known_directories)
         self._cache = cache
         self._key: Hashable = None
         self._file = FileInfo("", 0, 0)
@@ -50,13 +48,6 @@ class InputLocation(Location):
 
     def shared_file(self) -> CachedFile:
         return CachedFile(self._file, self._cache, self._key)
-
-    def _is_directory(self, path: str) -> bool:
-        if not self.has_buckets or not glob.has_magic(path):
-            return super()._is_directory(path)
-        if path not in self._known_directories:
-            self._known_directories[path] = super()._is_directory(path)
-        return self._known_directories[path]
 
     def _open(self, name: str, mode: str) -> Any:
         if self.is_local:

@@ -32,12 +32,14 @@ class BucketAnswers:
     """The answers of a bucket during one run of a job, which spare its later splits the same requests.
 
     Attributes:
-        is_directory: Whether each path with wildcards is the literal name of a directory.
+        is_directory: The `known_directories` for the input's `Location`.
         downloaded_at: When each unfinished small file was downloaded, by the key of its content.
+        window_files: The latest window of the read-ahead, with which the next split begins.
     """
 
     is_directory: dict[str, bool] = field(default_factory=dict)
     downloaded_at: dict[Hashable, float] = field(default_factory=dict)
+    window_files: int = 0
 
 
 class Worker:

@@ -88,6 +88,11 @@ def absolute_url(path: str) -> str:
     return path if "://" in path else os.path.abspath(os.path.expanduser(path))
 
 
+def is_bucket_url(url: str) -> bool:
+    """Whether the URL has the usual scheme of an object store. Unlike `Location.has_buckets`, this opens nothing."""
+    return url.partition("://")[0] in _OBJECT_STORES
+
+
 def is_chained(url: str) -> bool:
     """Whether the URL is a chain of several, such as `zip://*.csv::archive.zip`."""
     return "::" in url and (url.partition("://")[0] if "://" in url else "") not in _UNCHAINED
@@ -123,9 +128,20 @@ def matcher_for(pattern: str) -> Callable[[str], object]:
 
 
 class Location:
-    """A path or glob, split into a directory (`root`) and a `pattern` in it. Methods take names relative to `root`."""
+    """A path or glob, split into a directory (`root`) and a `pattern` in it. Methods take names relative to `root`.
 
-    def __init__(self, url: str, storage_options: Mapping[str, Any], *, is_output: bool = False) -> None:
+    In a bucket, it takes requests to learn which parts of the path are directories. `known_directories` spares them: it
+    is the attribute of another location for the same URL, and gets any answers that it lacks.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        storage_options: Mapping[str, Any],
+        *,
+        is_output: bool = False,
+        known_directories: dict[str, bool] | None = None,
+    ) -> None:
         from fsspec.implementations.local import LocalFileSystem  # imported late, because most programs use no files
 
         self.url = without_secrets(url)
@@ -153,13 +169,14 @@ class Location:
             self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
         if self.is_s3:
             use_fast_session(self.fs)
+        self.known_directories = {} if known_directories is None else known_directories
         self._used_prefixes: dict[str, bool] = {}
         self._globs: set[str] = set()
         """The paths with wildcards that are known not to be the name of a file or directory."""
         self.is_local = type(self.fs) is LocalFileSystem
         if is_output and self.is_local:
             path = os.path.realpath(path)  # replace a link's target, and not the link
-        if not is_output and not self.is_http and self._is_directory(path):
+        if not is_output and not self.is_http and self._is_input_directory(path):
             path = f"{path.rstrip('/')}/**"
             self._globs.add(path)
         parts = path.split("/")
@@ -172,7 +189,14 @@ class Location:
         if is_output:
             return "{id}" not in parts[-1]
         # A directory may have a name such as "reports [old]".
-        return not glob.has_magic(parts[-1]) or not self.is_http and self._is_directory("/".join(parts))
+        return not glob.has_magic(parts[-1]) or not self.is_http and self._is_input_directory("/".join(parts))
+
+    def _is_input_directory(self, path: str) -> bool:
+        if not self.has_buckets:
+            return self._is_directory(path)
+        if path not in self.known_directories:
+            self.known_directories[path] = self._is_directory(path)
+        return self.known_directories[path]
 
     def _may_exist(self, path: str) -> bool:
         """Return False if a path is certainly a glob, and not a name such as "a[1].csv".

@@ -52,6 +52,9 @@ class ReadAhead(Generic[Value]):
 
     The window is twice the number of files that the reader gets through during one download. A slow reader therefore
     holds few files, and wastes few if it stops early.
+
+    Attributes:
+        last_window_files: The window of the latest `take`.
     """
 
     def __init__(
@@ -61,6 +64,7 @@ class ReadAhead(Generic[Value]):
         fetch: Callable[[FileInfo], Value],
         max_file_bytes: int = SMALL_FILE_BYTES,
     ) -> None:
+        self.last_window_files = 0
         self._location = location
         self._files = files
         self._fetch = fetch
@@ -72,6 +76,11 @@ class ReadAhead(Generic[Value]):
         """The moving average of the time between two calls of `take`."""
         self._taken_at: float | None = None
 
+    def start(self, window_files: int) -> None:
+        """Start the first downloads ahead of `take`. `window_files` is an earlier reader's last window, or 0."""
+        if self._location.has_buckets:
+            self._start_window(0, window_files or self._window_files())
+
     def take(self, index: int, max_files: int | None = None) -> Download[Value] | None:
         """Wait for the download of a file. Returns None if the reader must open the file itself.
 
@@ -81,7 +90,8 @@ class ReadAhead(Generic[Value]):
             return None
         if self._taken_at is not None:
             self._work_s = _averaged(self._work_s, time.monotonic() - self._taken_at)
-        self._start_window(index, min(self._window_files(), max_files or len(self._files)))
+        self.last_window_files = min(self._window_files(), max_files or len(self._files))
+        self._start_window(index, self.last_window_files)
         download = self._calls.pop(index).result() if index in self._calls else None
         if download is not None:
             self._download_s = _averaged(self._download_s, download.ended_at - download.began_at)
