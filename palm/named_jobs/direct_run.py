@@ -30,9 +30,10 @@ class DirectEngine(Protocol):
         ...
 
     def run(self, run: DirectRun, context: SenderContext) -> bool:
-        """Process the rest of the input, and return True once all of it is committed and published. The sinks are open.
+        """Process the rest of the input, and return True once all of it is committed and published.
 
-        If the run is interrupted, collect the workers' finished rows, and return False.
+        The sinks are open only after `JobThreads.wait_until_opened`. If the run is interrupted, collect the workers'
+        finished rows, and return False.
         """
         ...
 
@@ -78,7 +79,6 @@ class DirectRun:
         return not self.has_workers_busy or time.monotonic() >= self._gives_up_at
 
     def _run(self, context: SenderContext) -> None:
-        self._threads.wait_until_opened()
         if self._engine.run(self, context):
             self.records.end()
         self.has_workers_busy = False

@@ -7,7 +7,7 @@ import logging
 import os
 from functools import cache, partial
 from itertools import takewhile
-from typing import Any, ClassVar, Mapping, Sequence, get_args
+from typing import Any, Callable, ClassVar, Mapping, Sequence, get_args
 
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
@@ -16,7 +16,15 @@ from palm.connectors.files.source.column_options import check_column_options, wa
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.incremental_source import IncrementalSource
-from palm.connectors.files.storage.locations import FileInfo, Location, absolute_url, error_text, without_secrets
+from palm.connectors.files.storage.concurrency import BackgroundCall
+from palm.connectors.files.storage.locations import (
+    FileInfo,
+    Location,
+    absolute_url,
+    error_text,
+    is_bucket_url,
+    without_secrets,
+)
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError, ResultRejected
 from palm.named_jobs.azure_containers import container_in, without_container
@@ -310,11 +318,31 @@ class FilesInternals:
 
     def list_input(self) -> tuple[Location, list[FileInfo]]:
         """Return the location and the files of an open source. Raises BadRequest if a sink would overwrite one."""
+        return self._check_listing(*self._list_files())
+
+    def start_listing(self, sinks: Sequence[Files]) -> Callable[[], tuple[Location, list[FileInfo]]]:
+        """Begin to list a bucket while the sinks are being opened. Call the result instead of `list_input`."""
+        if not is_bucket_url(self.url) or self._may_change_on_opening(sinks):
+            return self.list_input
+        call = BackgroundCall(self._list_files)
+        return lambda: self._check_listing(*call.result())
+
+    def _may_change_on_opening(self, sinks: Sequence[Files]) -> bool:
+        """Whether opening the job's connectors could add or remove files of this source."""
+        if "/." in self.url:  # it may match a sink's hidden directory
+            return True
+        if any(sink.replaces_folder for sink in sinks):  # such a sink completes an interrupted replacement
+            return True
+        return any(type(files).open is not Files.open for files in (self._files, *sinks))
+
+    def _list_files(self) -> tuple[Location, list[FileInfo]]:
         location = self._files._locate(is_output=False)
         try:
-            listing = location.matches()
+            return location, location.matches()
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
+
+    def _check_listing(self, location: Location, listing: list[FileInfo]) -> tuple[Location, list[FileInfo]]:
         self._files._check_sinks(location, listing)
         check_column_options(self.read_options, location.url, listing)
         warn_of_unused_types(self.read_options, location.url, listing, self._files._types.warnings)

@@ -69,12 +69,15 @@ class DirectJob:
 
     def run(self, run: DirectRun, context: SenderContext) -> bool:
         source = FilesInternals(self._source)
+        list_input = source.start_listing(self._sinks)
+        context.threads.wait_until_opened()
         must_select = bool(source.read_options.select)
         workers = Workers(context.client.core, context.threads, self._route[0].server, must_select=must_select)
         workers.check_any_allowed()
         self._source.open(run.job)
         writes_tables = writes_tables_as_rows(context.traits.types, self._sinks)
-        plan = Plan(context, source, len(workers), writes_tables=writes_tables)
+        location, listing = list_input()
+        plan = Plan(context, source, location, listing, len(workers), writes_tables=writes_tables)
         self._share_hidden_directories()
         publisher = Publisher(context, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
@@ -86,6 +89,8 @@ class DirectJob:
             workers.require_current()
         sender = SplitSender(context, run.options, source, plan, workers, publisher)
         is_first_run = not plan.rows
+        if plan.splits:
+            publisher.prepare()
         run.has_workers_busy = True
         context.threads.spawn("sender", sender.run)
 

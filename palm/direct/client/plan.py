@@ -18,6 +18,7 @@ from palm.connectors.files.connector import FilesInternals
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import root_of
 from palm.connectors.files.source.replaced_inputs import warn_of_replaced_inputs
+from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.core.reduction.tables import PARTITIONS
 from palm.core.text.printable import encodable
 from palm.direct.client import sizing
@@ -65,7 +66,16 @@ class Plan:
         bundled_rows: The rows that this lacks, because it counts a chunk as one.
     """
 
-    def __init__(self, context: SenderContext, source: FilesInternals, workers: int, *, writes_tables: bool) -> None:
+    def __init__(
+        self,
+        context: SenderContext,
+        source: FilesInternals,
+        location: Location,
+        listing: list[FileInfo],
+        workers: int,
+        *,
+        writes_tables: bool,
+    ) -> None:
         self._context = context
         self._threads = context.threads
         self._outcome_queue = context.outcome_queue
@@ -73,7 +83,6 @@ class Plan:
         self._prefix = context.prefix
         self._workers = workers
         self._writes_tables = writes_tables
-        location, listing = source.list_input()
         self.rows, stored = context.read(self._load)
         if stored and not self.rows:  # nothing has been done, so the files may change
             self._outcome_queue.record(Progress(write=self._delete_records))

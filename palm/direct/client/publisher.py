@@ -50,6 +50,12 @@ class Publisher:
         lacks_schema = any(opened.sink.is_parquet_folder and not opened.schema for opened in self._sinks)
         self.needs_schema = lacks_schema and _has_open_types(context.traits.types)
 
+    def prepare(self) -> None:
+        """Start the requests that the first answer would otherwise wait for."""
+        for opened in self._sinks:
+            if opened.sink.is_parquet_folder and not opened.schema:
+                opened.sink.prepare_first_schema()
+
     def targets(self) -> list[Target]:
         """Describe the sinks for a worker."""
         return [_target_for(opened) for opened in self._sinks]

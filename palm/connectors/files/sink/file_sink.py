@@ -310,6 +310,11 @@ class FileSink:
         floats = self._folder.earlier_floats if self._folder else None
         return None if floats is None else floats.serialize().to_pybytes()
 
+    def prepare_first_schema(self) -> None:
+        """See `RecordFolder.prepare_first_schema`."""
+        assert self._folder is not None, "the sink is a Parquet folder"
+        self._folder.prepare_first_schema()
+
     def adopt_schema(self, schema: bytes) -> bool:
         """See `FolderSchema.adopt`."""
         with self._translate_errors():

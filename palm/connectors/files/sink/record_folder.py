@@ -25,7 +25,7 @@ from palm.connectors.files.sink.partitioning import (
 from palm.connectors.files.sink.replacement import Replacement
 from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.sink.source_end import surely_ends
-from palm.connectors.files.storage.concurrency import for_each
+from palm.connectors.files.storage.concurrency import BackgroundCall, for_each
 from palm.connectors.files.storage.first_readable import AllArchived, read_first
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
 from palm.connectors.files.storage.many_files import remove_all, remove_directory, rename_all
@@ -70,6 +70,7 @@ class RecordFolder:
         self._backfills = BackfillCheck(location, self._layout, job) if self._is_incremental else None
         self._type_check: TypeCheck | None = None
         self._inherited_floats: Schema | None = None
+        self._early_listing: BackgroundCall[list[str]] | None = None
         self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
@@ -239,6 +240,11 @@ class RecordFolder:
 
         return without_declared_integers(self._inherited_floats, self._job)
 
+    def prepare_first_schema(self) -> None:
+        """Begin to list the job's files in a bucket, because the first schema must be applied to any that exist."""
+        if self._location.has_buckets:
+            self._early_listing = BackgroundCall(self._published_files)
+
     def written_files(self, types: ColumnType) -> WrittenFiles:
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow
 
@@ -252,7 +258,17 @@ class RecordFolder:
         return self._type_check
 
     def _own_files(self) -> list[str]:
-        return [*self._published_files(), *(self._replacement.staged_files() if self._replacement else ())]
+        published = [] if self._is_known_to_have_no_files() else self._published_files()
+        return [*published, *(self._replacement.staged_files() if self._replacement else ())]
+
+    def _is_known_to_have_no_files(self) -> bool:
+        """Whether the early listing was empty and still holds. No file is published before a schema is stored."""
+        if self._early_listing is None or self.schema().load_serialized() is not None:
+            return False
+        try:
+            return not self._early_listing.result()
+        except Exception:  # if the error lasts, a new listing reports it
+            return False
 
     def _published_files(self) -> list[str]:
         return [file.name for file in self._location.matches(self._layout.glob_for(self._job.token))]
