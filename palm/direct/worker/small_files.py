@@ -46,7 +46,6 @@ class SmallFiles:
         self._location.downloaded = {}
         reachable = self._estimate_reachable_files(index)
         taken = self._read_ahead.take(index, min(reachable, max_files or reachable))
-        self._known.window_files = self._read_ahead.last_window_files
         if taken is None:
             return None
         file = taken.value
@@ -61,7 +60,9 @@ class SmallFiles:
         return taken
 
     def release(self, rest: Sequence[InputSplit]) -> None:
-        """Drop the files from the cache that have no rows left."""
+        """Drop the files from the cache that have no rows left, and leave the window for the next split."""
+        # If the time has run out, the next turn may not reach all of its files either.
+        self._known.window_files = 0 if rest else self._read_ahead.last_window_files
         self._location.downloaded = {}
         unfinished = {file_range.file for split in rest for file_range in split.ranges}
         for file in self._taken:

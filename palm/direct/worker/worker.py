@@ -34,7 +34,7 @@ class BucketAnswers:
     Attributes:
         is_directory: The `known_directories` for the input's `Location`.
         downloaded_at: When each unfinished small file was downloaded, by the key of its content.
-        window_files: The latest window of the read-ahead, with which the next split begins.
+        window_files: The read-ahead window for the start of the next split, or 0 if it is not known.
     """
 
     is_directory: dict[str, bool] = field(default_factory=dict)
