@@ -1,4 +1,8 @@
-"""The client's end of one live stream: it puts the results in order, and tells the instance how many more may come."""
+"""The client's end of one live stream: it puts the results in order, and tells the instance how many more may come.
+
+Frames can be lost, repeated or reordered, and a live generator never runs again, so gaps must be reported. The window
+keeps a slow reader from filling the client's memory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The implementation of a `Job`: opens the job in the client engine, and buffers its results for the caller."""
+"""The implementation of a `Job`: opens the job in the client engine, and buffers its results for the caller.
+
+The engine serves all of a client's jobs on one event loop, so it must never wait for a caller that reads slowly.
+"""
 
 from __future__ import annotations
 

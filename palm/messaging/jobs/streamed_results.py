@@ -1,4 +1,8 @@
-"""Deduplicates the partial results that `Client.stream` delivers while a function is still running."""
+"""Deduplicates the partial results that `Client.stream` delivers while a function is still running.
+
+Partial results can be lost or repeated, but the final reply contains all the results. Comparing each reply with the
+results delivered so far gives the caller each result once and in order.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +19,6 @@ NOBODY = Peer("")
 
 class StreamedResults:
     """Remembers which results of a streamed message the caller has received.
-
-    The partial results that a server sends while its function runs can be lost or repeated, but the final reply
-    contains all the results. By comparing each reply with the results delivered so far, this class gives the caller
-    each result once and in order.
 
     Several instances may run the message at once, and a function that samples gives each run other results. A frame
     does not name its run, so runs are told apart by their instances.
