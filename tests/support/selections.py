@@ -59,7 +59,7 @@ def mark_short(items: list[pytest.Item]) -> None:
 
 
 def mark_release_sample(items: list[pytest.Item], version: str) -> None:
-    """Mark some cases of each test, and all cases of the tests of compatibility with earlier releases.
+    """Mark some cases of each test, and all cases in `tests/released`, which has one for each earlier release.
 
     The sample depends only on the test and the release. A check is therefore repeatable, even for a single folder, and
     the next release tries other cases.
