@@ -1,4 +1,4 @@
-"""The rate at which one worker runs a backlog of sleeping tasks, with PostgreSQL 2 and 20 ms away, beside PgQueuer.
+"""The rate at which one worker runs a backlog of sleeping tasks, with PostgreSQL 2 to 40 ms away, beside PgQueuer.
 
 The database and PgQueuer are set up as in `postgres_tasks`.
 """
@@ -19,7 +19,7 @@ from bench.harness.figures import Figure, among, by_system, is_installed
 from bench.harness.processes import Fleet, first_line, journal_folder
 from bench.tasks.postgres_tasks import execute, start_postgres
 
-ROUND_TRIPS_MS = 2, 20
+ROUND_TRIPS_MS = 2, 20, 40
 WARM_UP_S = 0.5
 MEASURED_S = 2.0
 """The interval of PALM's heartbeats and sweeps, so that each round includes their cost."""

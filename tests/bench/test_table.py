@@ -64,7 +64,7 @@ def test_previous_release_is_not_shown(root) -> None:
 
 def test_previous_release_is_not_shown_among_other_systems(root) -> None:
     seconds = {"PALM": [2.0], table.RELEASE: [3.0], "Spark": [1.0]}
-    table.record(among("file_convert", "s", seconds, table.RELEASE, "at most").as_json(), root)
+    table.record(among("file_totals", "s", seconds, table.RELEASE, "at most").as_json(), root)
     assert "| 2 s | Spark 1 | 1 |" in (root / table.PAGE).read_text(encoding="utf-8")
 
 
