@@ -299,9 +299,6 @@ class ClientCore:
         """The jobs that have been submitted and have not finished."""
         return list(self._jobs.values())
 
-    def has_one_job(self) -> bool:
-        return len(self._jobs) == 1
-
     def job_spec(
         self,
         route: RouteText,

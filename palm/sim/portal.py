@@ -123,9 +123,6 @@ class SimWorld:
     def shield(self, work: Callable[[], Value], *, from_ctrl_c: bool = True) -> Value:
         return work()
 
-    def create_stream_signal(self, is_only_job: Callable[[], bool]) -> Signal:
-        return self.create_signal()
-
     def can_use_engine(self) -> bool:
         return False
 

@@ -24,7 +24,6 @@ from palm.errors import ClientClosed
 from palm.net.threads.blocking_call import BlockingCall
 from palm.net.threads.executor import MAX_BORROWING_ITEMS, ThreadExecutor
 from palm.net.threads.shared_loop import SharedLoop
-from palm.net.threads.stream_signal import StreamSignal
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
 LONG_S = 20.0
@@ -237,58 +236,6 @@ def test_items_from_the_loop_run_concurrently_while_a_pool_thread_listens(count:
         barrier.wait(LONG_S)
         ours.send(b"x")
         assert read.wait(LONG_S)
-
-
-@needs_epoll
-@pytest.mark.parametrize("other_work", ["none", "job", "call"])
-def test_reader_of_a_stream_leaves_the_sockets_when_the_client_gets_other_work(other_work: str) -> None:
-    jobs, readers = ["stream"], []
-
-    def on_frame() -> None:
-        readers.append(threading.get_ident())
-        if other_work == "job":
-            jobs.append("map")
-        if other_work == "call":
-            shared.callers.add(1)
-        if len(readers) == 2:
-            result.set()
-
-    with running() as shared, watched_socket(shared, on_frame) as ours:
-        always_lend(shared)
-        on_each_listen(shared, lambda: readers or ours.send(b"xx"))
-        result = StreamSignal(shared, lambda: len(jobs) == 1)
-        assert result.wait(LONG_S)
-    assert [reader == threading.get_ident() for reader in readers] == [True, other_work == "none"]
-
-
-@needs_epoll
-@pytest.mark.parametrize("event", ["set", "close"])
-def test_reader_of_a_stream_is_woken_by_another_thread(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.net.threads.stream_signal.MAX_LISTEN_S", 2 * LONG_S)
-    is_listening = threading.Event()
-    with ThreadPoolExecutor(1) as reader:
-        with running() as shared:
-            always_lend(shared)
-            on_each_listen(shared, is_listening.set)
-            result = StreamSignal(shared, lambda: True)
-            was_set = reader.submit(result.wait, 2 * LONG_S)
-            assert is_listening.wait(LONG_S)
-            if event == "set":
-                result.set()
-                assert was_set.result(LONG_S)
-        result.set()
-        assert was_set.result(LONG_S)
-
-
-@needs_epoll
-def test_ctrl_c_interrupts_the_reader_of_a_stream_and_leaves_the_loop_usable() -> None:
-    with running() as shared:
-        always_lend(shared)
-        on_each_listen(shared, lambda: signal.raise_signal(signal.SIGINT))
-        with pytest.raises(KeyboardInterrupt):
-            StreamSignal(shared, lambda: True).wait(LONG_S)
-        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        assert not shared.listener and is_called(shared, shared.submit)
 
 
 def test_call_works_without_linux_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -444,12 +444,7 @@ class JobRunner:
             self._on_live()
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
-        is_caller_waiting = self.buffer.put(chunk, in_order)
-        if not is_caller_waiting or self.engine is None or self._world is None:
-            return
-        if self.spec.early and self._world.can_use_engine():  # a stream's reader may be running the event loop itself
-            self._wake()
-        else:
+        if self.buffer.put(chunk, in_order) and self.engine is not None:
             # Wake the caller later. If it woke while the I/O thread is still busy, the two would compete for the GIL.
             self.engine.host.call_soon(self._wake)
 

@@ -82,11 +82,6 @@ class ClientWorld(Protocol):
 
     def create_signal(self) -> Signal: ...
 
-    def create_stream_signal(self, is_only_job: Callable[[], bool]) -> Signal:
-        """Return a signal for the reader of a stream. While `is_only_job` returns true, a thread that waits for the
-        signal may run the engine's event loop, as in `blocking_call`.
-        """
-
     def blocking_call(self) -> ContextManager[Signal]:
         """Return a context manager for making one short request to the engine.
 
