@@ -238,6 +238,28 @@ def test_items_from_the_loop_run_concurrently_while_a_pool_thread_listens(count:
         assert read.wait(LONG_S)
 
 
+@needs_epoll
+def test_pool_thread_does_not_listen_while_an_item_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Just before the thread borrows the loop, the loop reports its outcome and queues the next item."""
+    monkeypatch.setattr("palm.net.threads.executor.LISTEN_S", 10 * LONG_S)
+    has_run = threading.Event()
+
+    def start_next(index: int, outcome: object) -> None:
+        executor.execute_in_threads(threading.Event.set, [has_run], lambda index, outcome: None)
+
+    def borrow_late(wait: bool) -> bool:
+        del shared.borrow  # only once
+        shared.submit(executor._run_loop_callbacks)
+        return is_called(shared, shared.submit) and SharedLoop.borrow(shared)
+
+    with running() as shared:
+        shared.borrow = borrow_late
+        executor = ThreadExecutor(shared.loop, "letters")
+        shared.submit(lambda: executor.execute_in_threads(str, [0], start_next))
+        assert has_run.wait(LONG_S)
+        assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
+
+
 def test_call_works_without_linux_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on macOS, the caller sends and the loop's own thread reads."""
     monkeypatch.delattr(os, "eventfd", raising=False)
