@@ -7,10 +7,14 @@ import threading
 import pytest
 from aiobotocore.session import AioSession
 from botocore import utils
+from fsspec.config import conf
 
-from palm import ConnectorError
+from palm import ConnectorError, Files
+from palm.connectors.files.connector import FilesInternals
+from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.files.storage.s3_session import MIN_EXPECT_BYTES, _parse_timestamp
+from palm.direct.worker.storage import InputLocation
 from tests.connectors.test_failing_requests import client, running_store, s3
 from tests.connectors.test_reading_files import read
 
@@ -71,6 +75,19 @@ def test_only_a_large_upload_waits_for_the_store_and_no_other_header_differs(s3)
     small, large = headers
     assert large - small == {"Expect"}
     assert s3.contents("out/") == {f"out/{name}": content for name, content in contents.items()}
+
+
+def test_worker_connects_before_its_first_requests_overlap(s3, monkeypatch):
+    """An older s3fs would load the credentials for each, and a `source_profile` then raises InfiniteLoopConfigError."""
+    monkeypatch.setitem(conf, "s3", {"key": s3.bucket, "secret": "b", "endpoint_url": s3.url})
+    location = InputLocation(f"s3://{s3.bucket}/team", BlockCache(1), {f"{s3.bucket}/team": True})
+    assert location.fs._s3 is not None
+
+
+def test_source_with_a_session_that_a_sink_may_share_is_not_listed_early(s3):
+    options = {"key": "a", "secret": "b", "endpoint_url": s3.url, "session": AioSession()}
+    source = FilesInternals(Files(f"s3://{s3.bucket}/team", storage_options=options))
+    assert source.start_listing([]) == source.list_input
 
 
 @pytest.mark.parametrize("has_own_session", [False, True])

@@ -324,6 +324,8 @@ class FilesInternals:
         """Begin to list a bucket while the sinks are being opened. Call the result instead of `list_input`."""
         if not is_bucket_url(self.url) or self._may_change_on_opening(sinks):
             return self.list_input
+        if "session" in self._files._storage_options:  # a sink may share it, and both would load its credentials
+            return self.list_input
         call = BackgroundCall(self._list_files)
         return lambda: self._check_listing(*call.result())
 

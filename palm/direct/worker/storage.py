@@ -32,6 +32,9 @@ class InputLocation(Location):
 
     def __init__(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> None:
         super().__init__(url, {}, known_directories=known_directories)
+        if self.is_s3 and self.fs.async_impl:
+            # Before s3fs 2026.6, first requests that overlap each load the credentials, which fails for some roles.
+            self.fs.connect()
         self._cache = cache
         self._key: Hashable = None
         self._file = FileInfo("", 0, 0)
