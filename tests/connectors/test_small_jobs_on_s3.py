@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from unittest import mock
 
 import pytest
 from aiobotocore.session import AioSession
@@ -11,6 +12,7 @@ from fsspec.config import conf
 
 from palm import ConnectorError, Files
 from palm.connectors.files.connector import FilesInternals
+from palm.connectors.files.storage import locations
 from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.files.storage.s3_session import MIN_EXPECT_BYTES, _parse_timestamp
@@ -77,11 +79,14 @@ def test_only_a_large_upload_waits_for_the_store_and_no_other_header_differs(s3)
     assert s3.contents("out/") == {f"out/{name}": content for name, content in contents.items()}
 
 
-def test_worker_connects_before_its_first_requests_overlap(s3, monkeypatch):
+def test_worker_sends_one_request_before_any_overlap(s3, monkeypatch):
     """An older s3fs would load the credentials for each, and a `source_profile` then raises InfiniteLoopConfigError."""
     monkeypatch.setitem(conf, "s3", {"key": s3.bucket, "secret": "b", "endpoint_url": s3.url})
-    location = InputLocation(f"s3://{s3.bucket}/team", BlockCache(1), {f"{s3.bucket}/team": True})
-    assert location.fs._s3 is not None
+    path = f"{s3.bucket}/team/*"
+    with mock.patch.object(locations, "may_have_objects", wraps=locations.may_have_objects) as request:
+        for _ in range(2):
+            InputLocation(f"s3://{path}", BlockCache(1), {path: False})
+            assert request.call_count == 1
 
 
 def test_source_with_a_session_that_a_sink_may_share_is_not_listed_early(s3):

@@ -32,9 +32,6 @@ class InputLocation(Location):
 
     def __init__(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> None:
         super().__init__(url, {}, known_directories=known_directories)
-        if self.is_s3 and self.fs.async_impl:
-            # Before s3fs 2026.6, first requests that overlap each load the credentials, which fails for some roles.
-            self.fs.connect()
         self._cache = cache
         self._key: Hashable = None
         self._file = FileInfo("", 0, 0)
@@ -51,6 +48,16 @@ class InputLocation(Location):
 
     def shared_file(self) -> CachedFile:
         return CachedFile(self._file, self._cache, self._key)
+
+    def _is_input_directory(self, path: str) -> bool:
+        """Ask the bucket even about a known path if s3fs has no client yet, so that its first request runs alone.
+
+        Before s3fs 2026.6, first requests that overlap each load the credentials, which fails for some roles. Calling
+        `connect` is not enough, because 2026.2 and 2026.4 replace a client that has sent no request.
+        """
+        if self.is_s3 and getattr(self.fs, "_s3", True) is None:
+            return self._is_directory(path)
+        return super()._is_input_directory(path)
 
     def _open(self, name: str, mode: str) -> Any:
         if self.is_local:
