@@ -9,6 +9,7 @@ import io
 import time
 from contextlib import contextmanager, suppress
 from typing import Any, Callable, Hashable, Iterator
+from weakref import WeakSet
 
 from palm.connectors.files.storage.block_cache import BLOCK_BYTES, BlockCache
 from palm.connectors.files.storage.downloads import open_version
@@ -21,6 +22,9 @@ QUICK_READ_S = 0.25
 
 CACHE_BYTES = 96 << 20
 """Room for the largest piece of a file, which a worker first scans for its end, and then runs."""
+
+_used_filesystems: WeakSet[Any] = WeakSet()
+"""The S3 filesystems that have sent their first request. fsspec reuses them for later splits and jobs."""
 
 
 class StorageError(OSError):
@@ -50,14 +54,16 @@ class InputLocation(Location):
         return CachedFile(self._file, self._cache, self._key)
 
     def _is_input_directory(self, path: str) -> bool:
-        """Ask the bucket even about a known path if s3fs has no client yet, so that its first request runs alone.
+        """Ask the bucket even about a known path if the filesystem is new, so that its first request runs alone.
 
         Before s3fs 2026.6, first requests that overlap each load the credentials, which fails for some roles. Calling
         `connect` is not enough, because 2026.2 and 2026.4 replace a client that has sent no request.
         """
-        if self.is_s3 and getattr(self.fs, "_s3", True) is None:
-            return self._is_directory(path)
-        return super()._is_input_directory(path)
+        if not self.is_s3 or not self.fs.async_impl or self.fs in _used_filesystems:
+            return super()._is_input_directory(path)
+        is_directory = self._is_directory(path)
+        _used_filesystems.add(self.fs)
+        return is_directory
 
     def _open(self, name: str, mode: str) -> Any:
         if self.is_local:
