@@ -177,7 +177,7 @@ def tests(session: nox.Session) -> None:
 def long_sample(session: nox.Session) -> None:
     """Run this release's sample of the `long` tests, which tests/support/selections.py picks."""
     prepare(session)
-    session.run(*PYTEST, "--numprocesses=4", "--timeout=1800", "-m", "release", *session.posargs)
+    session.run(*PYTEST, "--numprocesses=4", "--timeout=1800", "--cpu-times", "-m", "release", *session.posargs)
 
 
 @nox.session(tags=["exhaustive"])
