@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from importlib.metadata import version
@@ -46,16 +47,18 @@ PATCHES = {
 def test_client_under_green_threads_fails_with_a_working_fix() -> None:
     """The test also applies the fix that the error suggests."""
 
-    def last_line(program: str) -> str:
-        done = subprocess.run([sys.executable, "-W", "ignore", "-c", NO_GC + program], capture_output=True, timeout=60)
-        return (done.stdout or done.stderr).decode().splitlines()[-1]
+    def run(program: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-W", "ignore", "-c", NO_GC + program]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
     with cluster() as deployment:
         client = CLIENT.format(deployment.endpoint)
         for library, patch in PATCHES.items():
-            error = last_line(NO_DNS + patch.format("") + client)
+            error = run(NO_DNS + patch.format("") + client).stderr.splitlines()[-1]
             assert f"PALM needs real threads, and {library} has replaced them" in error
-            assert last_line(patch.format("thread=False, select=False") + client) == "[]"
+            arguments = re.search(r"patch with [\w.]+\((.*?)\)", error)[1]
+            fixed = run(patch.format(arguments) + client)
+            assert (fixed.returncode, fixed.stdout, fixed.stderr) == (0, "[]\n", "")
 
 
 @pytest.mark.parametrize("workers", ["1", "2"])
@@ -69,7 +72,7 @@ def test_server_under_green_threads_refuses_to_start(workers: str, tmp_path: Pat
 
 @pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.long)])
 def test_server_under_green_queues_fails_with_a_working_fix(workers: str, tmp_path: Path) -> None:
-    """This patch is enough for a client, but would keep a server from ever registering."""
+    """This patch would keep a server from ever registering."""
     if Version(version("gevent")) < Version("25.4"):
         pytest.skip("this gevent's queues work between threads")
     file = tmp_path / "green.py"

@@ -11,7 +11,7 @@ from typing import Any
 
 from palm.errors import BadRequest
 
-_GEVENT_CLIENT_PATCH = "gevent.monkey.patch_all(thread=False, select=False)"
+_GEVENT_CLIENT_PATCH = "gevent.monkey.patch_all(thread=False, select=False, queue=False)"
 _GEVENT_SERVER_PATCH = (
     "gevent.monkey.patch_all(thread=False, select=False, queue=False, subprocess=False, os=False, signal=False)"
 )
