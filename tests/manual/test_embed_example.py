@@ -13,6 +13,7 @@ import pytest
 from examples.embed.meaning import Meaning
 from examples.embed.search import embed_files, search
 from palm import Client
+from palm.direct.client.sizing import RUN_S
 from tests.support.cluster import cluster, wait_until
 
 SERVER = Path(__file__).parents[2] / "examples/embed/meaning.py"
@@ -24,6 +25,20 @@ THINGS = ["bread", "a book", "apples", "a coat", "a chair", "stamps", "a bicycle
 TEXTS = [f"The {who} bought {what} on day {day}." for who, what, day in product(PEOPLE, THINGS, range(64))]
 TEXTS[3000] = "The lighthouse keeper lit his lantern at dusk."
 
+UNFINISHING_SERVER = f"""
+import runpy, threading, time, pyarrow
+
+class Meaning(runpy.run_path({str(SERVER)!r})["Meaning"]):
+    def embed(self, table: pyarrow.Table) -> pyarrow.Table:
+        ids = table["id"].to_pylist()
+        if 0 in ids:
+            time.sleep({RUN_S})
+        if {len(TEXTS) - 1} in ids:
+            threading.Event().wait()
+        return super().embed(table)
+"""
+"""Uses up a whole turn, so that a file is written, and never finishes the job, however fast the machine is."""
+
 
 @pytest.mark.long
 @pytest.mark.timeout(3 * SLOW_S)
@@ -32,9 +47,10 @@ def test_vectors_equal_those_of_a_plain_loop_after_a_kill(tmp_path: Path) -> Non
     model = Meaning().model
     texts, vectors, journal = tmp_path / "texts.parquet", tmp_path / "vectors", tmp_path / "jobs.db"
     pq.write_table(pa.table({"id": range(len(TEXTS)), "text": TEXTS}), texts)
+    (unfinishing := tmp_path / "unfinishing.py").write_text(UNFINISHING_SERVER)
 
     with cluster() as made, Client(made.endpoint, journal=journal, ready_timeout=SLOW_S) as client:
-        worker = made.start("run", str(SERVER), "--allow-files", str(tmp_path))
+        worker = made.start("run", str(unfinishing), "--allow-files", str(tmp_path))
         client.call("meaning.vector", "warm up", timeout=SLOW_S)
         arguments = ["--in", str(texts), "--chunk", "256", "--out", f"{vectors}/{{id}}.parquet", "--direct"]
         job = made.start("job", "meaning.embed", "--name", "embed", "--journal", str(journal), *arguments)
