@@ -31,8 +31,9 @@ RELEASES = [
     "d30bc01d",
     "4063a9e8",
     "05a6e51a",
+    "95bdca75",
 ]
-"""The commits of all releases, from 0.1.0 to 0.11.0."""
+"""The commits of all releases, from 0.1.0 to 0.12.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
