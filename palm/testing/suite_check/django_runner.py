@@ -35,6 +35,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
     def __init__(
         self,
         *args: Any,
+        palm_check_all: bool = False,
         palm_check_budget: float | None = None,
         palm_steps: bool = False,
         palm_accept: list[str] | None = None,
@@ -48,6 +49,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
         except BadRequest as error:
             raise CommandError(str(error)) from error
         self._palm_budget_s, self._palm_shows_steps = palm_check_budget, palm_steps
+        self._palm_checks_all = palm_check_all
 
     @classmethod
     def add_arguments(cls, parser: ArgumentParser) -> None:
@@ -56,7 +58,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
 
     def run_tests(self, *args: Any, **options: Any) -> int:
         """Run the tests and the check. Returns the number of failed tests, plus one if the check has failed."""
-        scheduler, real_run = Scheduler(), unittest.TestCase.run
+        scheduler, real_run = Scheduler(checks_all=self._palm_checks_all), unittest.TestCase.run
 
         def run(test: unittest.TestCase, *args: Any, **options: Any) -> Any:
             scheduler.begin_test(test.id())
@@ -68,12 +70,12 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
             ledger = Ledger(folder)
             scheduler.start(ledger, self._palm_budget_s)
             failures = super().run_tests(*args, **options)
-            report = Report(ledger.results(), self._palm_accepted)
+            report = Report(ledger.results(), self._palm_accepted, checks_all=self._palm_checks_all)
         sys.stdout.writelines(
-            f"{line}\n" for line in ["", *report.lines(_command_for, shows_steps=self._palm_shows_steps)]
+            f"{line}\n" for line in ["", *report.lines(self._palm_command_for, shows_steps=self._palm_shows_steps)]
         )
         return int(failures) + report.has_failed
 
-
-def _command_for(test: str) -> str:
-    return shlex.join(["python", sys.argv[0], "test", test, "--testrunner", _NAME])
+    def _palm_command_for(self, test: str) -> str:
+        options = ["--palm-check-all"] if self._palm_checks_all else []
+        return shlex.join(["python", sys.argv[0], "test", test, "--testrunner", _NAME, *options])

@@ -25,8 +25,9 @@ class PytestCheck:
 
     NAME = "palm-check"
 
-    def __init__(self) -> None:
-        self._scheduler = Scheduler()
+    def __init__(self, *, checks_all: bool = False) -> None:
+        self._checks_all = checks_all
+        self._scheduler = Scheduler(checks_all=checks_all)
         self._report: Report | None = None
 
     def pytest_configure(self, config: pytest.Config) -> None:
@@ -61,7 +62,7 @@ class PytestCheck:
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if hasattr(session.config, "workerinput") or session.config.getoption("--collect-only"):
             return
-        self._report = Report(self._ledger.results(), self._accepted)
+        self._report = Report(self._ledger.results(), self._accepted, checks_all=self._checks_all)
         if self._report.has_failed and session.exitstatus == pytest.ExitCode.OK:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
@@ -70,9 +71,8 @@ class PytestCheck:
         """Print the report after pytest's own last line, which says "passed" even if the check fails the command."""
         terminal: Any = config.pluginmanager.get_plugin("terminalreporter")
         if self._report is not None and terminal is not None:
-            for line in ["", *self._report.lines(_command_for, shows_steps=config.getoption("--palm-steps"))]:
+            for line in ["", *self._report.lines(self._command_for, shows_steps=config.getoption("--palm-steps"))]:
                 terminal.write_line(line)
 
-
-def _command_for(test: str) -> str:
-    return shlex.join(["pytest", test, "--palm-check"])
+    def _command_for(self, test: str) -> str:
+        return shlex.join(["pytest", test, "--palm-check-all" if self._checks_all else "--palm-check"])

@@ -6,7 +6,7 @@ unchecked endpoints are listed because a report without findings would otherwise
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
@@ -20,6 +20,9 @@ _NOTHING_SEEN = (
     "No request wrote to a database. The tests must use Django's, Flask's or Starlette's test client or httpx's "
     "ASGITransport, and the application SQLite or PostgreSQL."
 )
+_NO_FUNCTION_SEEN = "No server's function or task wrote anything in a test that can be checked."
+_ONLY_REQUESTS = "note: --palm-check-all also checks whether tasks and servers' functions can safely run twice."
+_ONLY_COPIES = "note: a message is raced only with its own copy. To race two different messages, use @explore."
 
 
 def load_accepted(folder: Path, new_ids: Sequence[str]) -> list[str]:
@@ -32,7 +35,8 @@ def load_accepted(folder: Path, new_ids: Sequence[str]) -> list[str]:
 class Report:
     """The report of a whole test run."""
 
-    def __init__(self, results: Sequence[Result], accepted_ids: Collection[str]) -> None:
+    def __init__(self, results: Sequence[Result], accepted_ids: Collection[str], *, checks_all: bool = False) -> None:
+        self._checks_all = checks_all
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
         found = [(finding, result) for result in self._results for finding in _distinct_findings(result)]
@@ -61,17 +65,30 @@ class Report:
             lines += [title, *(f"  {line}" for line in details), ""]
         lines += self._describe_unchecked()
         if not self._by_endpoint:
-            lines += wrapped([_NOTHING_SEEN])
+            lines += wrapped([_NOTHING_SEEN, _NO_FUNCTION_SEEN] if self._checks_all else [_NOTHING_SEEN])
+        lines.append(_ONLY_COPIES if self._checks_all else _ONLY_REQUESTS)
         counts = describe_counts(self._errors, len(self._by_cause) - self._errors, len(self._accepted))
-        total = counted(len(self._by_endpoint), "endpoint")
-        return [*lines, f"{counts}. Checked {len(self._checked)} of {total} that wrote."]
+        return [*lines, f"{counts}. {self._describe_coverage()}"]
+
+    def _describe_coverage(self) -> str:
+        functions = {name for name, results in self._by_endpoint.items() if results[0].is_function}
+        endpoints = self._by_endpoint.keys() - functions
+        shares = []
+        if endpoints or not self._checks_all:
+            shares.append(f"{len(endpoints.intersection(self._checked))} of {counted(len(endpoints), 'endpoint')}")
+        if self._checks_all:
+            shares.append(f"{len(functions.intersection(self._checked))} of {counted(len(functions), 'function')}")
+        overlapped = sum(_is_only_overlapped(self._by_endpoint[name]) for name in self._checked)
+        remark = f" ({counted(overlapped, 'function')} only overlapped, and not killed)" if overlapped else ""
+        return f"Checked {' and '.join(shares)} that wrote{remark}."
 
     def _describe_finding(
         self, occurrences: list[tuple[Finding, Result]], command_for: Callable[[str], str], shows_steps: bool
     ) -> Iterator[str]:
         finding, result = occurrences[0]
         severity = "error" if finding.is_error else "question"
-        yield f"{severity}: {finding.kind} in {' and '.join(result.endpoints)} (sent by {result.test})"
+        verb = "run" if result.is_function else "sent"
+        yield f"{severity}: {finding.kind} in {' and '.join(result.endpoints)} ({verb} by {result.test})"
         yield from finding.lines
         others = {endpoint for _, other in occurrences for endpoint in other.endpoints}.difference(result.endpoints)
         if others:
@@ -98,6 +115,9 @@ class Report:
                 f"not checked: {len(skipped)} of {counted(len(pairs), 'pair')} of successive requests, such as "
                 f"{' and '.join(first.endpoints)}: {first.reason}"
             )
+        left_out = Counter(result.reason for result in self._results if not result.endpoints)
+        for reason, count in sorted(left_out.items()):
+            yield f"left out: {counted(count, 'simulator test')} {reason}"
         silent = {result.endpoints[0] for result in self._results if not result.has_written}
         if silent := silent.difference(self._by_endpoint):
             yield f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."
@@ -123,6 +143,10 @@ def _is_checked(results: list[Result]) -> bool:
     """A refused request may write too, as to a log. That says nothing about the requests that the endpoint accepts."""
     accepted_requests = [result for result in results if not result.is_refused]
     return any(not result.reason for result in accepted_requests or results)
+
+
+def _is_only_overlapped(results: list[Result]) -> bool:
+    return all(result.is_only_overlapped for result in results if not result.reason)
 
 
 def _listed(endpoints: Collection[str]) -> str:

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+BUDGET_SPENT = "the budget was spent; raise --palm-check-budget"
+
 
 class NotChecked(Exception):
     """A request cannot be checked. The message is the reason, which the summary shows."""
@@ -50,15 +52,18 @@ class Checked(NamedTuple):
 
 
 class Result(Struct):
-    """The result for one kind of request, or for two requests that followed each other.
+    """The result for one kind of request or call, or for two requests that followed each other.
 
     Attributes:
-        endpoints: The endpoint of each request, such as `POST /stock/<item>/take`.
+        endpoints: The endpoint of each request, such as `POST /stock/<item>/take`, or the name of a function. It is
+            empty if a whole simulator test was left out.
         request_kind: A text that is equal for requests with the same endpoint and writes.
         is_refused: Whether the application refused the request, although it wrote something.
         has_written: False if the request's method suggests a write, but none was seen.
         reason: Why the request was not checked, or "" if it was.
         gaps: What a limit has left out of a check that otherwise ran.
+        is_function: Whether this is the result for a server's function or a task.
+        is_only_overlapped: Whether the function was not killed, because nothing would deliver its message again.
     """
 
     test: str
@@ -70,3 +75,5 @@ class Result(Struct):
     gaps: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     cpu_s: float = 0.0
+    is_function: bool = False
+    is_only_overlapped: bool = False

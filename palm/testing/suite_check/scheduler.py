@@ -26,7 +26,7 @@ from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request, Write
 from palm.testing.suite_check.replay import simulation
 from palm.testing.suite_check.replay.confinement import Parent
-from palm.testing.suite_check.results import Checked, NotChecked, ReplayDiffers, Result
+from palm.testing.suite_check.results import BUDGET_SPENT, Checked, NotChecked, ReplayDiffers, Result
 
 MAX_KINDS = 8
 """How many kinds of request are checked for one endpoint."""
@@ -40,8 +40,6 @@ PAIRS_SHARE = 0.5
 """Pairs are tried only while less than this share of the budget is spent, so that the rest goes to new endpoints."""
 MIN_NEW_MODULES = 30
 """How many modules must have been imported for another warm-up to pay."""
-
-_SPENT = "the budget was spent; raise --palm-check-budget"
 
 
 class _Job(NamedTuple):
@@ -72,7 +70,8 @@ class _Pending:
 class Scheduler:
     """Creating this object installs the hooks, which stay for the life of the process."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, checks_all: bool = False) -> None:
+        self._checks_all = checks_all
         self._recorder = Recorder(self._on_request_begin, self._on_request_end)
         self._recorder.is_on = False
         self._drivers = Drivers(self._recorder)
@@ -159,7 +158,7 @@ class Scheduler:
         if not self._ledger.claim(*claim):
             return None
         if self._spent_share >= 1:
-            self._note_unchecked(request, _SPENT)
+            self._note_unchecked(request, BUDGET_SPENT)
             return None
         if self._ledger.count_claims(request.endpoint) > MAX_KINDS:
             self._note_unchecked(request, f"only its first {MAX_KINDS} kinds of request are replayed")
@@ -178,7 +177,8 @@ class Scheduler:
             if self._spent_share < PAIRS_SHARE and self._ledger.count_claims(claim[0]) <= MAX_PAIRS:
                 self._add_pending([previous, request], claim)
             else:
-                reason = _SPENT if self._spent_share >= PAIRS_SHARE else f"an endpoint has at most {MAX_PAIRS} pairs"
+                is_spent = self._spent_share >= PAIRS_SHARE
+                reason = BUDGET_SPENT if is_spent else f"an endpoint has at most {MAX_PAIRS} pairs"
                 self._unchecked.append(Result(self._test, [previous.endpoint, request.endpoint], reason=reason))
 
     def _add_pending(self, requests: list[Request], claim: tuple[str, str]) -> _Pending:
@@ -214,7 +214,7 @@ class Scheduler:
         try:
             self._update_spent_share()
             if self._spent_share >= 1:
-                raise NotChecked(_SPENT)
+                raise NotChecked(BUDGET_SPENT)
             result.findings, result.gaps = self._run_children(replay)
         except NotChecked as error:
             result.reason = str(error)
