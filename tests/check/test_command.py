@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from palm.errors import BadRequest
-from palm.testing.checker.accepted import accept, read_accepted
+from palm.testing.checking.accepted import accept, read_accepted
 
 ROOT = Path(__file__).parents[2]
 SEATS = "tests/check/seats.md"

@@ -24,8 +24,8 @@ from palm.cli.output import print_error, print_notice, print_text
 from palm.cli.parser import CommandParser
 from palm.core.text.printable import printable_lines
 from palm.errors import BadRequest, PalmError
-from palm.testing.checker import accepted
 from palm.testing.checker.calls import ONE_INSTANCE, Workload
+from palm.testing.checking import accepted
 from palm.testing.explorer.plan import Plan
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.calls import ONE_INSTANCE, Call
 from palm.testing.checker.checker import Finding, Report
-from palm.testing.checker.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
 from palm.testing.checker.saved.choice import Choice
+from palm.testing.checking.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
 
 MAX_SHOWN_NOTES = 6
 LONG_CHECK_S = 600

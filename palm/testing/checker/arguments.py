@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
 from palm.payloads.codecs import BadPayload, describe_hint, json_codec_of
-from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
+from palm.testing.checker.calls import Call
 from palm.testing.checker.constraints import alternatives, find_simplest
 from palm.testing.checker.subject import Subject
+from palm.testing.checking.facts import REFERENCE, Path, leaves
 
 MAX_VARIED = 3
 """How many parts of a payload are varied. Each costs a run for every state in which the function is tried."""

@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-import io
 import json
-import pickletools
-import re
-from collections.abc import Iterator
 from functools import reduce
 from operator import getitem
 from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
 from palm.testing.checker.headers import Headers, Results, describe_header, resolve_header
+from palm.testing.checking.facts import REFERENCE, Path, leaves
 
-REFERENCE = "$result"
 ONE_INSTANCE = "one-instance/"
 """The start of the replay token of calls that share an instance."""
-
-_PICKLE = re.compile(rb".{0,16}?(?=\x80[\x02-\x05])", re.DOTALL)
-"""The bytes before a pickle, in which caches keep an expiry time."""
-
-Path = tuple[str | int, ...]
-"""The keys and indexes that lead to a part of a JSON value."""
 
 
 class Call(NamedTuple):
@@ -85,44 +75,9 @@ class Workload(NamedTuple):
         return tuple(sorted({call.function for call in self.calls}))
 
 
-def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield the scalars and references in a JSON value."""
-    if isinstance(value, list) or (isinstance(value, dict) and REFERENCE not in value):
-        for key, item in enumerate(value) if isinstance(value, list) else value.items():
-            yield from leaves(item, (*path, key))
-    else:
-        yield path, value
-
-
 def _with_reversed_lists(value: Any) -> Any:
     if isinstance(value, list):
         return value[::-1] if len(value) > 1 else [_with_reversed_lists(item) for item in value]
     if isinstance(value, dict) and REFERENCE not in value:
         return {key: _with_reversed_lists(item) for key, item in value.items()}
     return value
-
-
-def parse(data: bytes | str) -> Any:
-    """Return the value of JSON, the parts of a pickle, and any other data as text."""
-    if isinstance(data, bytes) and (parts := _parts_of_pickle(data)):
-        return parts
-    text = data if isinstance(data, str) else data.decode(errors="backslashreplace")
-    try:
-        return json.loads(text)
-    except (ValueError, RecursionError):
-        return text
-
-
-def _parts_of_pickle(data: bytes) -> list[Any]:
-    """List the values in a pickle without loading it, so that a time among them can be masked alone."""
-    if (header := _PICKLE.match(data)) is None:
-        return []
-    stream = io.BytesIO(data[header.end() :])
-    try:
-        operations = [
-            operation for operation in pickletools.genops(stream) if operation[0].name not in ("FRAME", "MEMOIZE")
-        ]
-    except ValueError:
-        return []
-    values = [operation.name if value is None else value for operation, value, _ in operations]
-    return [parse(part) if isinstance(part, bytes) else part for part in (header[0].hex(), *values, stream.read())]

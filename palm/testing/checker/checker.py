@@ -26,12 +26,12 @@ from palm.testing.checker.overlaps import describe_overlaps
 from palm.testing.checker.preambles import preamble_steps
 from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.saved.choice import SavedCall
-from palm.testing.checker.state import RESULT
 from palm.testing.checker.subject import LIVE_REASON
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
 from palm.testing.checker.workloads.catalog import Catalog
 from palm.testing.checker.workloads.probing import Prober
 from palm.testing.checker.workloads.ranking import Ranked, ranked_workloads
+from palm.testing.checking.facts import RESULT
 from palm.testing.explorer.descriptions import describe_faults
 from palm.testing.explorer.exploration import GC_THRESHOLDS
 from palm.testing.explorer.plan import FAULTS, Plan, Point

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from palm.testing.checker.calls import REFERENCE, Path
+from palm.testing.checking.facts import REFERENCE, Path
 
 MAX_DEPTH = 3
 """How deep in a payload optional fields are filled in. A type can contain itself."""

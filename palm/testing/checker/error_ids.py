@@ -9,9 +9,9 @@ import hashlib
 import re
 from collections.abc import Iterator
 
-from palm.testing.checker.calls import Workload, leaves
-from palm.testing.checker.outcomes import Difference
-from palm.testing.checker.state import RESULT
+from palm.testing.checker.calls import Workload
+from palm.testing.checking.facts import RESULT, leaves
+from palm.testing.checking.outcomes import Difference
 
 
 def error_id(server: str, workload: Workload, kind: str, difference: Difference, cause: str) -> str:

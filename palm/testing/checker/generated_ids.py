@@ -14,11 +14,9 @@ from functools import partial
 from typing import NamedTuple
 
 from palm.sim.timeline.model import Step
-from palm.testing.checker.state import RESULT, Fact, row_id_of, sqlite_files
+from palm.testing.checker.state import row_id_of, sqlite_files
+from palm.testing.checking.facts import MARK, RESULT, Fact
 from palm.testing.simulate import Simulation
-
-MARK = "generated_"
-"""The start of a word that stands for a generated id."""
 
 _OFFSET, _SPAN = 500_000_000, 100_000
 """How far a source is advanced, and the room for each of its tables. The ids must still fit into 32 bits."""

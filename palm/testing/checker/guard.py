@@ -30,7 +30,8 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import reads, sqlite
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file, short_name
-from palm.testing.checker import audit_events, run_files
+from palm.testing.checker import run_files
+from palm.testing.checking import audit_events
 from palm.testing.simulate import Simulation
 
 _BYTECODE_WRITER = SourceFileLoader.set_data.__code__

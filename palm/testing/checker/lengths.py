@@ -15,9 +15,10 @@ from string import ascii_lowercase
 from typing import Any, NamedTuple
 
 from palm.testing.checker.arguments import MAX_VARIED
-from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
+from palm.testing.checker.calls import Call
 from palm.testing.checker.steering import MAX_NUMBERS, compared_values, compared_with
 from palm.testing.checker.trials import Trial
+from palm.testing.checking.facts import REFERENCE, Path, leaves
 
 MAX_LENGTH = 100
 """The largest number that is tried as a length. A function may make a query for each item, in each run of a race."""

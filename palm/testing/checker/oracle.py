@@ -18,7 +18,6 @@ from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.error_ids import error_id
 from palm.testing.checker.frameworks import own_lines, path_of
 from palm.testing.checker.generated_ids import GeneratedIds, sources_in
-from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.service_ids import (
     ServiceIds,
     count_service_ids,
@@ -26,8 +25,9 @@ from palm.testing.checker.service_ids import (
     repeated_endpoints,
     without_service_ids,
 )
-from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, SLOW_GAP_S, Answer, Script, Trial, Trials, is_task
+from palm.testing.checking.facts import RESULT, TASK, Fact
+from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.explorer.injector import MILLISECONDS, Hang
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
 from palm.testing.explorer.search import longest_function_ns

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from palm.testing.checker.generated_ids import Position, numbers_in, with_numbers_replaced
-from palm.testing.checker.state import Fact
+from palm.testing.checking.facts import Fact
 
 ServiceIds = dict[Position, int]
 """The positions that hold a service's ids, each with the first id that the workload gets."""

@@ -6,7 +6,6 @@ write to two places in different orders.
 
 from __future__ import annotations
 
-import json
 import re
 import sqlite3
 import tempfile
@@ -15,16 +14,14 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.tasks.names import task_name
 from palm.tasks.records import parse_queue
-from palm.testing.checker.calls import leaves, parse
-from palm.testing.checker.inspector import Inspector
+from palm.testing.checking.facts import TASK, Fact, parse
+from palm.testing.checking.inspector import Inspector
 from palm.testing.simulate import Simulation
-
-RESULT, TASK = "result", "task"
 
 _SQLITE_HEADER = b"SQLite format 3\0"
 _IGNORED_FILES = ("-journal", "-wal", "-shm", ".log")
@@ -32,39 +29,6 @@ _SQLITE_TABLES = """SELECT name FROM sqlite_master WHERE type = 'table' AND name
     AND name NOT LIKE 'palm\\_%' ESCAPE '\\' ORDER BY name"""
 _POSTGRES_TABLES = """SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relname NOT LIKE 'palm\\_%'
     AND relnamespace::regnamespace::text !~ '^(pg_|information_schema$)' ORDER BY relname"""
-
-
-class Fact(NamedTuple):
-    """One row, list item, mail, request or result.
-
-    Attributes:
-        kind: The kind of place, such as `table` or `redis`.
-        place: The table, key, URL or call.
-        fields: The names and JSON values of the content.
-    """
-
-    kind: str
-    place: str
-    fields: tuple[tuple[str, str], ...]
-    expires: bool = False
-
-    @classmethod
-    def of(cls, kind: str, place: str, content: Any, *, expires: bool = False) -> Fact:
-        fields = [
-            (".".join(map(str, path)), json.dumps(leaf, ensure_ascii=False, default=str))
-            for path, leaf in leaves(content)
-        ]
-        return cls(kind, place, tuple(sorted(fields)), expires)
-
-    @property
-    def target(self) -> str:
-        """The place without the parts that depend on arguments, such as `redis:cart` for the key `cart:ann`."""
-        name = re.match(r"(?:\w+ \w+://)?([A-Za-z_.-]*)", self.place)
-        return f"{self.kind}:{name[1] if name else ''}".rstrip(":_.-")
-
-    def __str__(self) -> str:
-        content = ", ".join(f"{name}={value}" if name else value for name, value in self.fields)
-        return f"{self.kind} {self.place}".strip() + f": {content or 'empty'}" + " (expires)" * self.expires
 
 
 def read_state(sim: Simulation, inspector: Inspector) -> list[Fact]:

@@ -9,11 +9,11 @@ from itertools import chain, zip_longest
 from typing import Any
 
 from palm.testing.checker.arguments import name_of, with_plausible_texts
-from palm.testing.checker.calls import Call, leaves
+from palm.testing.checker.calls import Call
 from palm.testing.checker.constraints import alternatives
-from palm.testing.checker.state import Fact
 from palm.testing.checker.subject import Subject
 from palm.testing.checker.trials import Trial
+from palm.testing.checking.facts import Fact, leaves
 
 MAX_NUMBER = 10_000_000
 """Larger numbers are mostly times, and as the size of a list they could use up the memory."""

@@ -27,18 +27,19 @@ from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.sim.user_code.user_files import describe_error
 from palm.tasks.states import IS_FINISHED
-from palm.testing.checker.calls import Call, Workload, parse
+from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.connections import SetupConnections
 from palm.testing.checker.django_project import has_tasks, start_workers
 from palm.testing.checker.evidence import Evidence
 from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
-from palm.testing.checker.inspector import Inspector
 from palm.testing.checker.library_state import LibraryState
 from palm.testing.checker.reach.tracing import Executed, tracing
 from palm.testing.checker.service_ids import endpoint_of
-from palm.testing.checker.state import RESULT, Fact, file_name, file_paths, offset_sequences, read_state, waiting_tasks
+from palm.testing.checker.state import file_name, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
+from palm.testing.checking.facts import RESULT, Fact, parse
+from palm.testing.checking.inspector import Inspector
 from palm.testing.empty_directory import empty_directory_hint
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
 from palm.testing.explorer.injector import Hang, Limits

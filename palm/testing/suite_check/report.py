@@ -10,8 +10,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
-from palm.testing.checker import accepted
-from palm.testing.checker.finding_text import advise_accepting, counted, describe_counts, wrapped
+from palm.testing.checking import accepted
+from palm.testing.checking.finding_text import advise_accepting, counted, describe_counts, wrapped
 from palm.testing.suite_check.results import Finding, Result
 
 MAX_LISTED_ENDPOINTS = 10

@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from palm.errors import BadRequest
-from palm.testing.checker.calls import Call, leaves, parse
+from palm.testing.checker.calls import Call
 from palm.testing.checker.saved.records import Record
 from palm.testing.checker.saved.references import ReturnedIds
 from palm.testing.checker.saved.sample import sample_tests
 from palm.testing.checker.subject import Subject
+from palm.testing.checking.facts import leaves, parse
 
 MAX_CALLS_PER_FUNCTION = 6
 """Each chosen call costs two serial runs and at least one race."""

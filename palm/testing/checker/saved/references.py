@@ -12,8 +12,9 @@ from collections import defaultdict
 from typing import Any, NamedTuple
 
 from palm.testing.checker.arguments import name_of
-from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
+from palm.testing.checker.calls import Call
 from palm.testing.checker.headers import Headers
+from palm.testing.checking.facts import REFERENCE, Path, leaves
 
 MIN_TOKEN_CHARACTERS = 12
 """A shorter result must be a whole word of a header, because it could occur inside a token by coincidence."""

@@ -12,8 +12,8 @@ import pytest
 
 from palm.payloads.codecs import encode_value
 from palm.sim.timeline.call_log import CallLog, LoggedCall
-from palm.testing.checker.calls import parse
 from palm.testing.checker.saved.records import Record
+from palm.testing.checking.facts import parse
 
 _SPAN_HEADERS = ("traceparent", "tracestate")
 """These differ in every call and every run of the tests."""

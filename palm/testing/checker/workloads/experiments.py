@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from palm.testing.checker import arguments, keys, lengths, steering
-from palm.testing.checker.calls import Call, Workload, leaves
+from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.reach.unreached import uncovered_branches
 from palm.testing.checker.trials import Trial, Trials
 from palm.testing.checker.workloads.case import Case
 from palm.testing.checker.workloads.catalog import Catalog
+from palm.testing.checking.facts import leaves
 
 MAX_EXPERIMENTS = 60
 """How many changed calls of one function are tried."""

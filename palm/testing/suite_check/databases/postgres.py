@@ -15,7 +15,7 @@ import msgspec
 from palm.errors import HarnessError
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.sql import rewrite
-from palm.testing.checker.inspector import Inspector
+from palm.testing.checking.inspector import Inspector
 from palm.testing.suite_check.databases import postgres_catalog
 from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Row, Table, subtract
 from palm.testing.suite_check.results import NotChecked

@@ -13,9 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from palm.testing.checker.calls import parse
-from palm.testing.checker.generated_ids import MARK
-from palm.testing.checker.state import Fact
+from palm.testing.checking.facts import MARK, Fact, parse
 
 if TYPE_CHECKING:
     from palm.testing.simulate import Simulation

@@ -32,7 +32,7 @@ from greenlet import greenlet
 from palm.sim.services import postgres
 from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.sim.user_code.user_files import is_palm_file, raised_at
-from palm.testing.checker import audit_events
+from palm.testing.checking import audit_events
 from palm.testing.suite_check.results import NotChecked
 
 MAX_CPU_S = 600

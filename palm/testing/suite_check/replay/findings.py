@@ -15,9 +15,9 @@ from palm.sim.timeline.races import Race
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.sites import function_at
-from palm.testing.checker.finding_text import describe_difference, wrapped
-from palm.testing.checker.outcomes import Difference
-from palm.testing.checker.state import Fact
+from palm.testing.checking.facts import Fact
+from palm.testing.checking.finding_text import describe_difference, wrapped
+from palm.testing.checking.outcomes import Difference
 from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW, DatabaseCopy
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.blame import has_failed, race_behind

@@ -14,8 +14,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from palm.sim.timeline.model import AWAIT, EVENT, RETURN, START, Step, Timeline
-from palm.testing.checker.calls import leaves, parse
-from palm.testing.checker.state import Fact
+from palm.testing.checking.facts import Fact, leaves, parse
 from palm.testing.suite_check.databases.rows import Row
 from palm.testing.suite_check.recording.requests import Request
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.races import plausible_races
 from palm.sim.timeline.targets import targets_of
-from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
-from palm.testing.checker.state import Fact
+from palm.testing.checking.facts import Fact
+from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.suite_check.databases.rows import DELETED, NEW
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of

@@ -6,7 +6,7 @@ import shlex
 import textwrap
 from collections.abc import Iterable
 
-from palm.testing.checker.outcomes import Difference
+from palm.testing.checking.outcomes import Difference
 
 MAX_SHOWN_FACTS = 6
 MAX_FACT_CHARACTERS = 200

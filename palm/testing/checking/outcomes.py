@@ -10,8 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from palm.testing.checker.generated_ids import MARK
-from palm.testing.checker.state import Fact
+from palm.testing.checking.facts import MARK, Fact
 
 _TIME = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:?\d\d)?|(?<![\w.])1[6-9]\d{8}(\d{3}){0,3}(\.\d+)?\b"
