@@ -19,6 +19,7 @@ _READ_TABLE = re.compile(rf"\b(?:FROM|JOIN)\s+{_NAME}", re.IGNORECASE)
 _WRITTEN_TABLE = re.compile(
     rf"\b(?:(INTO)|(?<!FOR )(?<!KEY )(?<!DO )UPDATE(?:\s+OR\s+\w+)?|DELETE\s+FROM)\s+{_NAME}", re.IGNORECASE
 )
+_TRANSACTION_CONTROL = re.compile(r"(?i)(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|SET|RESET)\b[^;]*;?")
 _EQUALITY = re.compile(rf"{_NAME}\s*=\s*{_VALUE}")
 _WHERE, _OR = (re.compile(rf"\b{keyword}\b", re.IGNORECASE) for keyword in ("WHERE", "OR"))
 _FILE_DETAIL = re.compile(r"""^\w+ | \([\w+]+\)$| b['"].*""")
@@ -53,6 +54,12 @@ class Target(NamedTuple):
 def key_of(step: Step) -> str | None:
     """Return the key or URL of a request, which is the second word of its description."""
     return step.description.split()[1] if step.kind in ("store", "redis", "http") and " " in step.description else None
+
+
+def is_transaction_control(step: Step, excluding: tuple[str, ...] = ()) -> bool:
+    """Whether a step only begins, ends or configures a transaction, with a verb that is not in `excluding`."""
+    match = _TRANSACTION_CONTROL.fullmatch(step.description)
+    return match is not None and match[1].upper() not in excluding
 
 
 def targets_of(step: Step) -> list[Target]:

@@ -12,9 +12,8 @@ from itertools import takewhile
 
 from palm.sim.timeline.journal_operations import journal_operations
 from palm.sim.timeline.model import Execution, Step
-from palm.sim.timeline.targets import targets_of
+from palm.sim.timeline.targets import is_transaction_control, targets_of
 
-_TRANSACTION_CONTROL = re.compile(r"(?i)(BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b[^;]*;?")
 _JOURNAL_DATA = re.compile(r"\bpalm_(?!schema\b)")
 
 
@@ -35,7 +34,7 @@ def _leading(steps: list[Step], prepares: Callable[[Step], bool]) -> list[Step]:
 
 def _prepares_driver(step: Step) -> bool:
     looks_up_type = not step.writes and {target.name for target in targets_of(step)} == {"pg_type"}
-    return looks_up_type or bool(_TRANSACTION_CONTROL.fullmatch(step.description))
+    return looks_up_type or is_transaction_control(step, excluding=("START", "COMMIT", "SET", "RESET"))
 
 
 def _prepares_journal(step: Step) -> bool:

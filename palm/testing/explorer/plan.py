@@ -11,6 +11,7 @@ from typing import NamedTuple, cast
 
 from palm.errors import BadRequest
 from palm.sim.timeline.model import AWAIT, CALL, RETURN, SEND, START, Step
+from palm.sim.timeline.targets import is_transaction_control
 from palm.sim.user_code.effects import REQUEST_KINDS, Phase
 
 FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "lose-reply")
@@ -22,7 +23,6 @@ REROUTE, REQUEST = "reroute", "request"
 a load balancer, so it is not among `FAULTS`, and `faults=` does not switch it off.
 """
 
-_TRANSACTION_CONTROL = re.compile(r"(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK)[^;]*;?", re.IGNORECASE)
 _POINT = re.compile(
     rf"({'|'.join((*FAULTS, REROUTE))})-(before|after):([a-z_-]+):(\d{{1,9}})"
     r"(?::(\d{1,9})ms)?(:overlap)?(?::skip(\d{1,9}))?"
@@ -103,7 +103,7 @@ def faults_at(step: Step, phase: Phase) -> dict[str, float]:
         kill = "kill" if step.execution is not None and step.execution.request is not None else "duplicate"
         return {kill: 0.05, "delay": 0.7} if phase == "after" else {}
     read_penalty = 0.0 if step.writes else 0.3
-    if step.kind == "postgres" and _TRANSACTION_CONTROL.fullmatch(step.description):
+    if step.kind == "postgres" and is_transaction_control(step, excluding=("COMMIT", "SET", "RESET")):
         read_penalty = 1.5  # faults at the neighbouring statements have the same effect
     if phase == "after":
         return {"kill": read_penalty, "pause": 0.6, "delay": 0.5}

@@ -5,18 +5,16 @@ None of them is certain: a test may expect a 404, and a late write may be only a
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from http import HTTPStatus
 
 from palm.sim.timeline.explain import location
 from palm.sim.timeline.model import Execution, Step
+from palm.sim.timeline.targets import is_transaction_control
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.testing.notes import Note
 from palm.testing.web.after_response import MAX_WAIT_S
 from palm.testing.web.pool import ProcessPool
-
-_TRANSACTION_CONTROL = re.compile(r"(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|SET|RESET)\b[^;]*;?", re.IGNORECASE)
 
 
 def notes_on(pool: ProcessPool, *, has_faults: bool) -> Iterator[Note]:
@@ -64,4 +62,4 @@ def _late_write(execution: Execution) -> Step | None:
 
 
 def _changes_data(step: Step) -> bool:
-    return step.writes and not (step.kind in SQL_KINDS and _TRANSACTION_CONTROL.fullmatch(step.description))
+    return step.writes and not (step.kind in SQL_KINDS and is_transaction_control(step))

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.races import plausible_races
-from palm.sim.timeline.targets import targets_of
+from palm.sim.timeline.targets import is_transaction_control, targets_of
 from palm.testing.checking.facts import Fact
 from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.suite_check.databases.rows import DELETED, NEW
@@ -37,7 +37,6 @@ CONFIRMING_TWINS_LATE_S = (0.11, 2.63)
 
 _BOTH_ORDERS = ((0, 1), (1, 0))
 _PARTIAL_ORDERS = ((0,), (1,), ())
-_TRANSACTION_CONTROL = re.compile(r"(?i)(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|SET)\b[^;]*;?")
 _EXCLUSIVE_BEGIN = re.compile(r"(?i)BEGIN (IMMEDIATE|EXCLUSIVE)")
 _HISTORY_TABLE = re.compile(r"_versions?$|histor|audit|(^|_)logs?$|^django_session$")
 
@@ -105,7 +104,7 @@ class Judge:
     def _moments_to_hold(self, statements: list[Step]) -> list[Moment]:
         """Return the writes and then the last reads. A statement in a loop counts twice at most."""
         steps = dict(zip(map(Moments().of, statements), statements, strict=True))
-        work = [moment for moment, step in steps.items() if not _TRANSACTION_CONTROL.fullmatch(step.description)]
+        work = [moment for moment, step in steps.items() if not is_transaction_control(step, excluding=("RESET",))]
         # `BEGIN IMMEDIATE` keeps the other request out until the commit, so that is the last chance for it to run.
         locks = [moment for moment, step in steps.items() if _EXCLUSIVE_BEGIN.match(step.description)]
         # Holding a request before its first statement only gives the other serial order.
