@@ -6,11 +6,12 @@ tests that used the simulator. The plugin also collects scenario files from the 
 scenarios are written to `scenarios/found` below pytest's root directory.
 
 Once PALM is installed, pytest loads this plugin even for projects that do not use PALM. The plugin therefore imports
-the rest of PALM only when a test needs it.
+the rest of PALM only when a test needs it. If pytest is too old for the plugin, only those tests fail.
 """
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import shlex
@@ -21,6 +22,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterable, Iterator
 
+import pluggy
 import pytest
 
 if TYPE_CHECKING:
@@ -44,16 +46,32 @@ LOADED_AT = time.time()
 OUTPUT_PATHS: set[str] = set()
 """The files of pytest's output and errors. Other processes may write to them, as with `pytest -n 2 >out.txt 2>&1`."""
 
-_EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
-_FAILED = pytest.StashKey[bool]()
-_SIMULATIONS: pytest.StashKey[list[Simulation]] = pytest.StashKey()
-"""The open simulations of the fixtures `sim` and `palm_sim`, except those that `explore` creates."""
+_IS_SUPPORTED = hasattr(pytest, "StashKey") and "wrapper" in inspect.signature(pytest.hookimpl).parameters
+_TOO_OLD = f"PALM needs pytest 8.3 or later, but this is pytest {pytest.__version__} with pluggy {pluggy.__version__}"
+
+if _IS_SUPPORTED:
+    _EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
+    _FAILED = pytest.StashKey[bool]()
+    _CURRENT_TEST = pytest.StashKey[pytest.Item]()
+    _SIMULATIONS: pytest.StashKey[list[Simulation]] = pytest.StashKey()
+    """The open simulations of the fixtures `sim` and `palm_sim`, except those that `explore` creates."""
+
+
+def _hook_if_supported(**options: Any) -> Callable[[Any], Any]:
+    """Declare a hook like `pytest.hookimpl`, but leave it out if an old pytest would refuse to start with it."""
+    return pytest.hookimpl(**options) if _IS_SUPPORTED else lambda hook: None
+
+
+def _require_supported_pytest() -> None:
+    if not _IS_SUPPORTED:
+        pytest.fail(_TOO_OLD, pytrace=False)
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     # pytest rewrites the assertions of every package that has a plugin, and offers no public way to opt out. For PALM
     # that takes seconds after each installation. This hook is the first to run.
-    getattr(pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("palm")
+    rewrite_hook = getattr(pluginmanager, "rewrite_hook", None)
+    getattr(rewrite_hook, "_must_rewrite", set()).discard("palm")
     group = parser.getgroup("palm", "PALM's simulator")
     group.addoption(
         "--palm-budget", type=float, metavar="SECONDS", help="CPU time for each @explore test (default: 10 to 30)"
@@ -77,7 +95,12 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         "--palm-check", action="store_true", help="replay the tests' writing requests, to find races and lost writes"
     )
     add_suite_check_options(group.addoption)
-    parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
+    parser.addini(
+        "palm_scenarios",
+        "folders whose scenario files are tests",
+        type="paths" if _IS_SUPPORTED else "args",
+        default=[],
+    )
 
 
 def add_suite_check_options(add_option: Callable[..., object]) -> None:
@@ -98,7 +121,7 @@ def add_suite_check_options(add_option: Callable[..., object]) -> None:
     )
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
+@_hook_if_supported(wrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
     # A conftest or a settings module may connect to a database, so the hooks must be in place before its import.
     if early_config.known_args_namespace.palm_check:
@@ -107,6 +130,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
 
 
 def _start_suite_check(config: pytest.Config) -> None:
+    if not _IS_SUPPORTED:
+        raise pytest.UsageError(_TOO_OLD)
     from palm.testing.suite_check.pytest_check import PytestCheck
 
     if not config.pluginmanager.has_plugin(PytestCheck.NAME):
@@ -114,6 +139,8 @@ def _start_suite_check(config: pytest.Config) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if not _IS_SUPPORTED and (config.getini("palm_scenarios") or config.getoption("--palm-save-calls")):
+        raise pytest.UsageError(_TOO_OLD)
     # While a test runs, pytest captures these descriptors, and keeps the real files open under other numbers.
     OUTPUT_PATHS.update(os.path.realpath(f"/proc/self/fd/{descriptor}") for descriptor in (1, 2))
     if config.getoption("--palm-check"):
@@ -130,7 +157,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup() -> None:
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if _IS_SUPPORTED:
+        item.config.stash[_CURRENT_TEST] = item
+    _let_coverage_follow_greenlets()
+
+
+def _let_coverage_follow_greenlets() -> None:
     """Make coverage.py follow the greenlets in which user code runs, as its setting `concurrency = greenlet` does."""
     if "coverage" in sys.modules and "palm.sim.user_code.concurrency.stacks" in sys.modules:
         collector: Any = getattr(sys.modules["coverage"].Coverage.current(), "_collector", None)
@@ -148,6 +181,9 @@ def _is_explored(item: pytest.Item) -> bool:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if isinstance(item, pytest.Function) and _is_explored(item):
+        if not _IS_SUPPORTED:
+            item.obj = lambda **fixtures: _require_supported_pytest()  # its marks can still skip it
+            return
         from palm.testing.explorer import examples
 
         if examples.is_given_test(item.obj):
@@ -156,6 +192,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
                 examples.reproduce_example(item.obj, blob)
 
 
+@_hook_if_supported()
 def pytest_collection_finish(session: pytest.Session) -> None:
     # These hooks import the simulator, which would slow down a suite that does not use it.
     if "palm.testing.simulate" in sys.modules or any(map(_is_simulated, session.items)):
@@ -165,7 +202,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
             session.config.pluginmanager.register(pytest_web)
 
 
-@pytest.hookimpl(wrapper=True)
+@_hook_if_supported(wrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
     __tracebackhide__ = True
     if not _is_explored(pyfuncitem):
@@ -177,7 +214,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
         return (yield)
 
 
-@pytest.hookimpl(wrapper=True, trylast=True)
+@_hook_if_supported(wrapper=True, trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Let web handlers finish while the test's fixtures still exist, so that their exceptions fail the test itself."""
     __tracebackhide__ = True
@@ -188,10 +225,11 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     return result
 
 
-@pytest.hookimpl(wrapper=True)
+@_hook_if_supported(wrapper=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Generator[None, object, object]:
     """Show the simulated date to a fixture that is set up before the simulation, if only simulated tests use it."""
-    if not _is_simulated(request._pyfuncitem):
+    current = request.node if request.scope == "function" else request.config.stash.get(_CURRENT_TEST, None)
+    if not _is_simulated(current):
         return (yield)
     from palm.testing.clock import before_simulation, needs_clock
 
@@ -203,10 +241,12 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Ge
         return (yield)
 
 
-def _is_simulated(item: pytest.Item) -> bool:
+def _is_simulated(item: pytest.Item | None) -> bool:
     if not isinstance(item, pytest.Function):
         return False
-    definitions = (item._fixtureinfo.name2fixturedefs.get(name, ()) for name in ("sim", "palm_sim"))
+    # Only pytest's internals tell PALM's `sim` from a project's own, and such a project must not depend on them.
+    by_name = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
+    definitions = (by_name.get(name, ()) for name in ("sim", "palm_sim"))
     return _is_explored(item) or any(found[-1].func.__module__ == __name__ for found in definitions if found)
 
 
@@ -217,6 +257,7 @@ def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     A test with `@explore` runs many times. In each run of such a test, fixtures that depend on `sim` receive the
     simulated cluster of that run.
     """
+    _require_supported_pytest()
     from palm.testing.simulate import Simulation
 
     session = request.node.stash.get(_EXPLORE_SESSION, None)
@@ -263,6 +304,7 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
 
     The function takes the arguments of `palm.testing.simulate`. The clusters are shut down when the test ends.
     """
+    _require_supported_pytest()
     from palm.testing.simulate import simulate
 
     simulations: list[Simulation] = []
@@ -288,7 +330,7 @@ def _end_simulations(simulations: list[Simulation], item: pytest.Item) -> None:
 # -- reports ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.hookimpl(wrapper=True)
+@_hook_if_supported(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
@@ -369,6 +411,7 @@ def _note_lines(reports: Iterable[Any]) -> Iterator[str]:
 # -- scenario files ---------------------------------------------------------------------------------------------------
 
 
+@_hook_if_supported()
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFile | None:
     folders = [Path(folder) for folder in parent.config.getini("palm_scenarios")]
     if file_path.suffix not in (".yaml", ".yml") or not any(map(file_path.is_relative_to, folders)):

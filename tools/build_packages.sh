@@ -36,6 +36,22 @@ uv venv --quiet archive
 uv pip install --quiet --python archive "$dist"/*.tar.gz
 PATH=$scratch/wheel/bin:$PATH
 
+echo "Running a simulated test without any extras"
+uv pip install --quiet --python archive pytest
+mkdir suite
+cat >suite/test_words.py <<'PYTHON'
+import palm
+
+class Words(palm.RegisteredServer):
+    def upper(self, line):
+        return line.upper()
+
+def test_upper(sim):
+    sim.serve(Words)
+    assert sim.client().call("words.upper", b"a") == b"A"
+PYTHON
+(cd suite && ../archive/bin/pytest --quiet)
+
 echo "Building the jars, and running a JUnit test in a project that depends on them"
 mkdir -p project/src/test
 cp -R "$source/java/junit/src/test/java" project/src/test

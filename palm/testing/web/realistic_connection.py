@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from http import HTTPStatus
 
-import h11
-
 from palm.sim.host import Host
 from palm.sim.network import Network
 from palm.sim.services.applications import Headers
@@ -98,6 +96,8 @@ class RealisticConnection(Connection):
         self._to_client.send(self._on_complete)
 
     def _check_head(self) -> None:
+        import h11  # only the extra `testing` installs it, and every simulation imports this module
+
         try:
             head = h11.Response(status_code=self.status, headers=_stripped(self.headers))
         except (h11.LocalProtocolError, TypeError, UnicodeError) as error:
