@@ -120,3 +120,50 @@ def test_a_single_process_shares_the_models_with_the_test_unless_it_is_realistic
     (tmp_path / "test_shop.py").write_text(ONE_PROCESS)
     ended = command(tmp_path, "pytest")
     assert ended.returncode == 0 and "4 passed" in ended.stdout, ended.stdout + ended.stderr
+
+
+STORING_APPLICATION = """
+from itertools import product
+
+VALUES = [lambda: None, lambda: Item(size=1), lambda: KeyError, lambda: {query}]
+CHANGES = {{f"value_{{index}}": pair for index, pair in enumerate(product(VALUES[:2], VALUES))}}
+CHANGES["replaced_class"] = VALUES[2], VALUES[1]
+INITIAL = {{name: initial() for name, (initial, _) in CHANGES.items()}}
+for name, value in INITIAL.items():
+    setattr(Item, name, value)
+expected = dict(INITIAL)
+
+def app(environ, start_response):
+    wrong = [name for name in [*CHANGES, "new"] if getattr(Item, name, ...) is not expected.get(name, ...)]
+    expected.update({{name: later() for name, (_, later) in CHANGES.items()}}, new=Item(size=1))
+    for name, value in expected.items():
+        setattr(Item, name, value)
+    start_response("200 OK", [])
+    return [" ".join(wrong).encode()]
+"""
+STORING_TEST = """
+import pytest, shop
+from palm.testing import explore
+
+@pytest.mark.parametrize("repetition", range(2))
+@explore(budget_s=0.01, faults=["delay"])
+def test_visits(sim, repetition):
+    client = sim.serve_web(shop.app, instances=2).client()
+    assert [client.get("/").text for _ in range(4)] == [""] * 4
+"""
+DECLARATIVE_MODEL = SQLALCHEMY_MODEL.replace(
+    "class Item(declarative_base())",
+    "from sqlalchemy.orm import DeclarativeBase\nclass Base(DeclarativeBase): pass\nclass Item(Base)",
+)
+
+
+@pytest.mark.parametrize(
+    ("model", "query"),
+    [(DJANGO_MODEL, "Item.objects.none()"), (DECLARATIVE_MODEL, "select(Item)")],
+    ids=["django", "sqlalchemy"],
+)
+def test_each_process_reads_what_it_has_stored_in_a_model_class(tmp_path, model, query):
+    (tmp_path / "shop.py").write_text(model + STORING_APPLICATION.format(query=query))
+    (tmp_path / "test_shop.py").write_text(STORING_TEST)
+    ended = command(tmp_path, "pytest")
+    assert ended.returncode == 0 and "2 passed" in ended.stdout, ended.stdout + ended.stderr

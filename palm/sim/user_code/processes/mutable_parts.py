@@ -76,8 +76,10 @@ def namespace(holder: ModuleType | type, skipped: Container[str], *, is_model: b
     """Return the variables of a module or class, except for the names in `skipped` and imported modules.
 
     If SQLAlchemy maps the class later, the attributes that it sets are included, whatever their names. If it
-    already `is_model` of an ORM, the ORM's attributes never are.
+    already `is_model` of an ORM, the ORM's attributes never are. An attribute that is the user's now stays so, whatever
+    is stored in it later.
     """
+    included: dict[str, Any] = {}
 
     def variables() -> dict[str, Any]:
         own = {
@@ -86,7 +88,7 @@ def namespace(holder: ModuleType | type, skipped: Container[str], *, is_model: b
             if name not in skipped and name[-2:] != "__" and type(value) is not ModuleType
         }
         if is_model:
-            return {name: value for name, value in own.items() if not belongs_to_orm(value)}
+            return {name: value for name, value in own.items() if name in included or not belongs_to_orm(value)}
         return mapping_attributes(holder) | own
 
     included = variables()
@@ -105,9 +107,9 @@ def namespace(holder: ModuleType | type, skipped: Container[str], *, is_model: b
 
     def write(contents: Contents) -> None:
         before, after = variables(), dict(_pairs(contents))
-        is_mapped_now = is_mapped(holder)
+        is_orm_class = is_model or is_mapped(holder)
         for name in before.keys() - after.keys():
-            if name in excluded and is_mapped_now:  # such as the class's own `__init__`
+            if name in excluded and is_orm_class:  # such as the class's own `__init__`
                 setattr(holder, name, excluded[name])
             else:
                 delattr(holder, name)

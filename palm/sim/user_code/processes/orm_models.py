@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from functools import lru_cache, partialmethod
 
+from palm.sim.user_code.processes.mapped_classes import is_mapped
 from palm.sim.user_code.user_files import package_of
 
 
@@ -40,5 +41,8 @@ def belongs_to_orm(value: object) -> bool:
 def _is_orm_class(kind: type) -> bool:
     if issubclass(kind, type | partialmethod):  # such as `DoesNotExist` and `get_status_display`
         return True
+    query_set = getattr(sys.modules.get("django.db.models.query"), "QuerySet", ())
+    if is_django_model(kind) or is_mapped(kind) or issubclass(kind, query_set):  # rows that the user has cached
+        return False
     is_foreign_descriptor = hasattr(kind, "__get__") and package_of(kind) not in sys.stdlib_module_names
     return is_foreign_descriptor or any(package_of(base) in ("django", "sqlalchemy") for base in kind.__mro__)
