@@ -18,17 +18,24 @@ import pytest
 
 from palm.sim.user_code import web_test
 from palm.sim.user_code.patching.patches import patched
-from palm.testing.explorer.pytest_session import MOVED_FIXTURES, discard_fixtures, fixture_code
-from palm.testing.explorer.web_tests import calls_serve_web
+from palm.testing.explorer.pytest_session import FIRST_TEARDOWN_FAILED, MOVED_FIXTURES, discard_fixtures, fixture_code
+from palm.testing.explorer.reachable_code import MentionIndex
 from palm.testing.simulate import Simulation
 
 _FAILED = pytest.StashKey["pytest.FixtureDef[Any]"]()
 """The fixture whose set-up has failed, if it or an earlier one ran on the simulator's loop."""
+_SERVE_WEB = pytest.StashKey[MentionIndex]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.stash[_SERVE_WEB] = MentionIndex("serve_web")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    if not isinstance(item, pytest.Function) or not calls_serve_web([item.function, *fixture_code(item)]):
+    if not isinstance(item, pytest.Function):
+        return (yield)
+    if not item.config.stash[_SERVE_WEB].is_reachable_from([item.function, *fixture_code(item)]):
         return (yield)
     if getattr(item.obj, "is_explored", False):
         item.stash[MOVED_FIXTURES] = set()
@@ -59,12 +66,28 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
         return None
 
 
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Do the same if a teardown needs that loop only after the test has run, as to delete the rows that it added."""
+    __tracebackhide__ = True
+    try:
+        return (yield)
+    except Exception:  # if the loop was not the cause, the second attempt fails too, and shows both errors
+        if FIRST_TEARDOWN_FAILED not in item.stash or not isinstance(item, pytest.Function):
+            raise
+        del item.stash[MOVED_FIXTURES], item.stash[FIRST_TEARDOWN_FAILED]
+        discard_fixtures(item)
+        item._request._fillfixtures()
+        item.runtest()
+        return None
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # the other plugins must see a synchronous fixture
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Generator[None, object, object]:
     __tracebackhide__ = True
-    stash = request._pyfuncitem.stash
-    if MOVED_FIXTURES not in stash or fixturedef.scope != "function":
+    if request.scope != "function" or fixturedef.scope != "function" or MOVED_FIXTURES not in request.node.stash:
         return (yield)
+    stash = request.node.stash
     moves = _needs_simulated_loop(fixturedef, request)
     if moves:
         stash[MOVED_FIXTURES].add(fixturedef.argname)
@@ -83,7 +106,7 @@ def _needs_simulated_loop(fixturedef: pytest.FixtureDef[Any], request: Any) -> b
     if "sim" in fixturedef.argnames:
         return isinstance(request.getfixturevalue("sim"), Simulation)
     # A fixture that uses a moved one must stay on the same loop as that.
-    return not request._pyfuncitem.stash[MOVED_FIXTURES].isdisjoint(fixturedef.argnames)
+    return not request.node.stash[MOVED_FIXTURES].isdisjoint(fixturedef.argnames)
 
 
 def _moved(function: Callable[..., Any], request: Any) -> Callable[..., Iterator[object]]:

@@ -6,39 +6,70 @@
 from __future__ import annotations
 
 import ast
-import dis
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from functools import lru_cache
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType
 from typing import Any
 
-from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class
+from palm.sim.user_code.user_files import is_users_class
 from palm.testing.explorer.module_source import statements_in
+from palm.testing.explorer.reachable_code import names_in, reachable_code
 
 _METHOD = "serve_web"
 _APPLICATION_PARAMETERS = ("app", "application", "asgi_app", "wsgi_app")
+_IMPLICIT_METHODS = ("__", "setup", "asyncsetup")
+"""The prefixes of the methods that can run before a test although no code names them, in lower case."""
+_UNCERTAIN_NAMES = frozenset({"getattr", "getfixturevalue", "scale"})
+"""With these functions, a test may start processes that its calls of `serve_web` do not show."""
 
 
 def calls_serve_web(test_code: Iterable[object]) -> bool:
     """Return whether these functions and classes, or any of the user's that they name, mention `serve_web`."""
-    return any(_callers_of_serve_web(test_code))
+    return any(map(_mentions_serve_web, reachable_code(test_code)))
 
 
-def serves_one_plain_process(test_code: Iterable[object]) -> bool:
-    """Return whether this code calls `serve_web`, and never with `realistic` or a literal `instances` above 1."""
-    calls = [call for code in _callers_of_serve_web(test_code) for call in _calls_in(code)]
-    return bool(calls) and all(_is_plain(keyword) for call in calls for keyword in call.keywords)
+def serves_one_plain_process(test_code: Sequence[object], machines: Sequence[type] = ()) -> bool:
+    """Return whether this code calls `serve_web`, and never with `realistic` or a literal `instances` above 1.
+
+    The other tests in a test's class count too, unless the test itself certainly serves one process. All methods
+    of state `machines` count.
+    """
+    calls = _calls_among(_nodes_of_callers(reachable_code([*test_code, *machines])))
+    if all(_is_plain(keyword) for call in calls for keyword in call.keywords):
+        return bool(calls)
+    return not machines and _certainly_serves_one_process(_code_without_siblings(test_code))
 
 
-def _calls_in(code: CodeType) -> Iterator[ast.Call]:
-    """Yield the calls of `serve_web` in the source of a function."""
-    for node in (node for statement in statements_in(code.co_filename) for node in ast.walk(statement)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            first_line = min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
-            if first_line == code.co_firstlineno:
-                calls = (inner for inner in ast.walk(node) if isinstance(inner, ast.Call))
-                yield from (call for call in calls if getattr(call.func, "attr", "") == _METHOD)
+def _code_without_siblings(test_code: Sequence[object]) -> list[CodeType]:
+    """Return the code that a test reaches, with only those methods of its class that some of this code names."""
+    classes = [base for kind in test_code if isinstance(kind, type) for base in kind.__mro__ if is_users_class(base)]
+    members = [item for kind in classes for item in vars(kind).items()]
+    used = {name for name, _ in members if name.lower().startswith(_IMPLICIT_METHODS)}
+    while True:
+        helpers = [member for name, member in members if name in used]
+        reached = list(reachable_code([*test_code, *helpers], skipped=classes))
+        named = {name for code in reached for name in names_in(code).used}
+        if named <= used:
+            return reached
+        used |= named
+
+
+def _certainly_serves_one_process(reached: list[CodeType]) -> bool:
+    test_files = {code.co_filename for code in [*reached[:1], *filter(_mentions_serve_web, reached)]}
+    if any(_UNCERTAIN_NAMES & names_in(code).used for code in reached if code.co_filename in test_files):
+        return False
+    nodes = _nodes_of_callers(reached)
+    calls = _calls_among(nodes)
+    if sum(map(_is_serve_web, nodes)) > len(calls):  # as in `partial(sim.serve_web, instances=2)`
+        return False
+    options = [keyword for call in calls for keyword in call.keywords if keyword.arg != "app"]
+    if not all(isinstance(option.value, ast.Constant) and _is_plain(option) for option in options):
+        return False
+    # A simulation accepts each name once, so it does not matter how often these calls run.
+    return len(set(map(_served_name, calls))) == 1
+
+
+def _served_name(call: ast.Call) -> object:
+    return next((ast.literal_eval(keyword.value) for keyword in call.keywords if keyword.arg == "name"), "web")
 
 
 def _is_plain(keyword: ast.keyword) -> bool:
@@ -48,52 +79,29 @@ def _is_plain(keyword: ast.keyword) -> bool:
     return keyword.arg != "realistic" or ast.unparse(keyword.value) == "False"
 
 
-def _callers_of_serve_web(test_code: Iterable[object]) -> Iterator[CodeType]:
-    pending: list[Any] = list(test_code)
-    seen: set[int] = set()
-    for value in pending:
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
-        kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
-        if kind is FunctionType:
-            pending += _closure_of(value)
-            if is_user_file(value.__code__.co_filename):
-                variables, attributes = _names_in(value.__code__)
-                if _METHOD in attributes:
-                    yield value.__code__
-                pending += _named_by(value, variables, attributes)
-        elif kind in (MethodType, staticmethod, classmethod):
-            pending.append(value.__func__)
-        elif issubclass(kind, type):
-            pending += [*vars(value).values(), *value.__bases__] if is_users_class(value) else []
-        elif has_users_class(value):
-            pending.append(kind)
+def _mentions_serve_web(code: CodeType) -> bool:
+    return _METHOD in names_in(code).used
 
 
-def _closure_of(function: FunctionType) -> Iterator[object]:
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # it is empty
-            yield cell.cell_contents
+def _is_serve_web(node: ast.AST) -> bool:
+    return isinstance(node, ast.Attribute) and node.attr == _METHOD
 
 
-def _named_by(function: FunctionType, variables: set[str], attributes: set[str]) -> Iterator[object]:
-    for name in variables:
-        yield (value := function.__globals__.get(name))
-        if type(value) is ModuleType:
-            yield from map(vars(value).get, attributes)
+def _calls_among(nodes: Iterable[ast.AST]) -> list[ast.Call]:
+    return [node for node in nodes if isinstance(node, ast.Call) and _is_serve_web(node.func)]
 
 
-@lru_cache(maxsize=4096)
-def _names_in(code: CodeType) -> tuple[set[str], set[str]]:
-    """Return the global variables that a function reads, and all names that it uses."""
-    variables = {step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_GLOBAL"}
-    names = set(code.co_names)
-    for nested in code.co_consts:
-        if isinstance(nested, CodeType):
-            variables |= _names_in(nested)[0]
-            names |= _names_in(nested)[1]
-    return variables, names
+def _nodes_of_callers(functions: Iterable[CodeType]) -> list[ast.AST]:
+    """Return the syntax nodes of the functions that mention `serve_web`."""
+    return [node for code in filter(_mentions_serve_web, functions) for node in _nodes_of(code)]
+
+
+def _nodes_of(code: CodeType) -> Iterator[ast.AST]:
+    for node in (node for statement in statements_in(code.co_filename) for node in ast.walk(statement)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            first_line = min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
+            if first_line == code.co_firstlineno:
+                yield from ast.walk(node)
 
 
 def application_names(statements: Iterable[ast.stmt], namespaces: Sequence[Mapping[str, object]]) -> set[str]:

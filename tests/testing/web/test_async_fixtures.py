@@ -25,3 +25,47 @@ def test_fixtures_that_request_sim_run_on_its_loop(
     ended = command(tmp_path, f"pytest {OPTIONS[plugin]}")
     assert "8 passed, 1 error" in ended.stdout, ended.stdout + ended.stderr
     assert "test_an_error_is_reported - KeyError" in ended.stdout
+
+
+CLEANING_TESTS = """
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+from palm.testing import explore
+
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return []
+
+async def execute(engine, statement):
+    async with engine.begin() as connection:
+        await connection.execute(text(statement))
+
+@pytest.fixture
+async def engine(tmp_path):
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db")
+    await execute(engine, "CREATE TABLE items (name text)")
+    yield engine
+    await engine.dispose()
+
+@pytest.fixture
+async def used_tables(sim, engine, table, when):
+    tables = [table] if when == "always" else []
+    yield tables
+    for name in tables:
+        await execute(engine, f"DELETE FROM {name}")
+
+@pytest.mark.parametrize("when", ["always", "if used"])
+@pytest.mark.parametrize("table", ["items", "missing"])
+@explore(budget_s=0.01, faults=["delay"])
+async def test_request(sim, used_tables, table):
+    await sim.serve_web(app).async_client().get("/")
+    used_tables.append(table)
+"""
+
+
+def test_a_fixture_cleans_up_through_the_engine_of_another_and_its_own_errors_still_fail(tmp_path):
+    (tmp_path / "test_cleaning.py").write_text(CLEANING_TESTS)
+    ended = command(tmp_path, f"pytest {OPTIONS['auto']} --tb=line")
+    assert "2 failed, 2 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "no such table: missing" in ended.stdout and "ERROR" not in ended.stdout, ended.stdout
