@@ -106,6 +106,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 def add_suite_check_options(add_option: Callable[..., object]) -> None:
     """Declare the options that `--palm-check` shares with its test runner for Django."""
     add_option(
+        "--palm-check-all",
+        action="store_true",
+        help="check the tests' requests, and also whether their tasks and servers' functions can safely run twice",
+    )
+    add_option(
         "--palm-check-budget",
         type=float,
         metavar="SECONDS",
@@ -124,18 +129,19 @@ def add_suite_check_options(add_option: Callable[..., object]) -> None:
 @_hook_if_supported(wrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
     # A conftest or a settings module may connect to a database, so the hooks must be in place before its import.
-    if early_config.known_args_namespace.palm_check:
-        _start_suite_check(early_config)
+    options = early_config.known_args_namespace
+    if options.palm_check or options.palm_check_all:
+        _start_suite_check(early_config, checks_all=options.palm_check_all)
     return (yield)
 
 
-def _start_suite_check(config: pytest.Config) -> None:
+def _start_suite_check(config: pytest.Config, *, checks_all: bool) -> None:
     if not _IS_SUPPORTED:
         raise pytest.UsageError(_TOO_OLD)
     from palm.testing.suite_check.pytest_check import PytestCheck
 
     if not config.pluginmanager.has_plugin(PytestCheck.NAME):
-        config.pluginmanager.register(PytestCheck(), PytestCheck.NAME)
+        config.pluginmanager.register(PytestCheck(checks_all=checks_all), PytestCheck.NAME)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -143,8 +149,9 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(_TOO_OLD)
     # While a test runs, pytest captures these descriptors, and keeps the real files open under other numbers.
     OUTPUT_PATHS.update(os.path.realpath(f"/proc/self/fd/{descriptor}") for descriptor in (1, 2))
-    if config.getoption("--palm-check"):
-        _start_suite_check(config)  # in a worker of pytest-xdist, or if a conftest has loaded this plugin
+    if config.getoption("--palm-check") or config.getoption("--palm-check-all"):
+        # In a worker of pytest-xdist, or if a conftest has loaded this plugin.
+        _start_suite_check(config, checks_all=config.getoption("--palm-check-all"))
     elif any(map(config.getoption, ("--palm-check-budget", "--palm-steps", "--palm-accept"))):
         raise pytest.UsageError("--palm-check-budget, --palm-steps and --palm-accept need --palm-check")
     saves_headers = config.getoption("--palm-save-headers")
