@@ -113,7 +113,8 @@ def make_parser(loaded: Collection[str], *, lists_all: bool = True) -> CommandPa
     parser_class = _CheckingParser if loaded and set(loaded) <= set(CHECKING_SUBCOMMANDS) else CommandParser
     parser = parser_class(
         prog="palm",
-        description="Clusters of streaming RPC servers that lose no message.",
+        description="Clusters of streaming RPC servers that lose no message.\n"
+        "To find races in a web application, run `pytest --palm-check`.",
         epilog=overview() if lists_all else None,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
