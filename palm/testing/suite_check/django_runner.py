@@ -5,6 +5,7 @@ The class extends the project's own `TEST_RUNNER`, so importing this module need
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import tempfile
@@ -21,6 +22,7 @@ from django.test.utils import get_runner
 from palm.errors import BadRequest
 from palm.pytest_plugin import add_suite_check_options
 from palm.sim.user_code.patching.patches import patched
+from palm.testing.suite_check.commands import SETTINGS_VARIABLE, kept_options, was_run_as_module
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.report import Report, load_accepted
 from palm.testing.suite_check.scheduler import Scheduler
@@ -58,6 +60,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
 
     def run_tests(self, *args: Any, **options: Any) -> int:
         """Run the tests and the check. Returns the number of failed tests, plus one if the check has failed."""
+        self._palm_labels = (args[0] if args else options.get("test_labels")) or []
         scheduler, real_run = Scheduler(checks_all=self._palm_checks_all), unittest.TestCase.run
 
         def run(test: unittest.TestCase, *args: Any, **options: Any) -> Any:
@@ -78,4 +81,9 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
 
     def _palm_command_for(self, test: str) -> str:
         options = ["--palm-check-all"] if self._palm_checks_all else []
-        return shlex.join(["python", sys.argv[0], "test", test, "--testrunner", _NAME, *options])
+        if sys.argv[1:2] == ["test"]:
+            options += kept_options(sys.argv[2:], self._palm_labels)
+        if SETTINGS_VARIABLE in os.environ and not any(option.startswith("--settings") for option in options):
+            options.append(f"--settings={os.environ[SETTINGS_VARIABLE]}")
+        program = ["-m", "django"] if was_run_as_module("django") else sys.argv[:1]
+        return shlex.join(["python", *program, "test", test, "--testrunner", _NAME, *options])

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from palm.errors import BadRequest
+from palm.testing.suite_check.commands import SETTINGS_VARIABLE, kept_options, was_run_as_module
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.report import Report, load_accepted
 from palm.testing.suite_check.scheduler import Scheduler
@@ -29,8 +30,10 @@ class PytestCheck:
         self._checks_all = checks_all
         self._scheduler = Scheduler(checks_all=checks_all)
         self._report: Report | None = None
+        self._settings_module = os.environ.get(SETTINGS_VARIABLE)  # before a plugin or a conftest sets it
 
     def pytest_configure(self, config: pytest.Config) -> None:
+        self._config = config
         budget_s = config.getoption("--palm-check-budget")
         if budget_s is not None and not budget_s > 0:
             raise pytest.UsageError(f"--palm-check-budget must be a positive number of seconds, not {budget_s:g}")
@@ -75,4 +78,9 @@ class PytestCheck:
                 terminal.write_line(line)
 
     def _command_for(self, test: str) -> str:
-        return shlex.join(["pytest", test, "--palm-check-all" if self._checks_all else "--palm-check"])
+        program = ["python", "-m", "pytest"] if was_run_as_module("pytest") else ["pytest"]
+        if self._settings_module:
+            program = ["env", f"{SETTINGS_VARIABLE}={self._settings_module}", *program]
+        arguments = list(map(str, self._config.invocation_params.args))
+        options = kept_options(arguments, self._config.getoption("file_or_dir") or [])
+        return shlex.join([*program, test, *options, "--palm-check-all" if self._checks_all else "--palm-check"])

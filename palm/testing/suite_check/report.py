@@ -12,6 +12,7 @@ from pathlib import Path
 
 from palm.testing.checking import accepted
 from palm.testing.checking.finding_text import advise_accepting, counted, describe_counts, wrapped
+from palm.testing.suite_check.grouping import Occurrence, group_by_race, group_replay
 from palm.testing.suite_check.results import Finding, Result
 
 MAX_LISTED_ENDPOINTS = 10
@@ -40,17 +41,19 @@ class Report:
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
         found = [(finding, result) for result in self._results for finding in _distinct_findings(result)]
-        self._accepted = {finding.id for finding, _ in found if finding.id in accepted_ids}
-        self._by_cause: dict[str, list[tuple[Finding, Result]]] = defaultdict(list)
-        for finding, result in sorted(found, key=lambda pair: pair[0].rank):
-            if finding.id not in self._accepted:
-                self._by_cause[finding.cause].append((finding, result))
-        self._errors = sum(occurrences[0][0].is_error for occurrences in self._by_cause.values())
+        self._accepted = {finding.id for finding, _ in found if not finding.ids.isdisjoint(accepted_ids)}
+        self._races = group_by_race(pair for pair in found if pair[0].ids.isdisjoint(accepted_ids))
+        self._errors = sum(occurrences[0][0].is_error for occurrences in self._races)
         self._by_endpoint: dict[str, list[Result]] = defaultdict(list)
         for result in self._results:
             if len(result.endpoints) == 1 and result.has_written:
                 self._by_endpoint[result.endpoints[0]].append(result)
         self._checked = [endpoint for endpoint, results in self._by_endpoint.items() if _is_checked(results)]
+
+    @property
+    def findings(self) -> list[Occurrence]:
+        """The first occurrence of each id that the report prints."""
+        return [occurrence for occurrences in self._races for occurrence in _first_of_each_id(occurrences)]
 
     @property
     def has_failed(self) -> bool:
@@ -60,14 +63,14 @@ class Report:
     def lines(self, command_for: Callable[[str], str], *, shows_steps: bool) -> list[str]:
         """Return the report. `command_for` returns the command that runs and checks one test."""
         lines = []
-        for occurrences in self._by_cause.values():
+        for occurrences in self._races:
             title, *details = self._describe_finding(occurrences, command_for, shows_steps)
             lines += [title, *(f"  {line}" for line in details), ""]
         lines += self._describe_unchecked()
         if not self._by_endpoint:
             lines += wrapped([_NOTHING_SEEN, _NO_FUNCTION_SEEN] if self._checks_all else [_NOTHING_SEEN])
         lines.append(_ONLY_COPIES if self._checks_all else _ONLY_REQUESTS)
-        counts = describe_counts(self._errors, len(self._by_cause) - self._errors, len(self._accepted))
+        counts = describe_counts(self._errors, len(self._races) - self._errors, len(self._accepted))
         return [*lines, f"{counts}. {self._describe_coverage()}"]
 
     def _describe_coverage(self) -> str:
@@ -83,20 +86,24 @@ class Report:
         return f"Checked {' and '.join(shares)} that wrote{remark}."
 
     def _describe_finding(
-        self, occurrences: list[tuple[Finding, Result]], command_for: Callable[[str], str], shows_steps: bool
+        self, occurrences: list[Occurrence], command_for: Callable[[str], str], shows_steps: bool
     ) -> Iterator[str]:
-        finding, result = occurrences[0]
+        (finding, result), *variants = _first_of_each_id(occurrences)
         severity = "error" if finding.is_error else "question"
         verb = "run" if result.is_function else "sent"
         yield f"{severity}: {finding.kind} in {' and '.join(result.endpoints)} ({verb} by {result.test})"
         yield from finding.lines
+        for variant, source in variants:
+            yield f"It also shows as a {variant.kind} in {' and '.join(source.endpoints)}:"
+            yield from (f"  {line}" for line in variant.outcome or variant.lines)
         others = {endpoint for _, other in occurrences for endpoint in other.endpoints}.difference(result.endpoints)
         if others:
             yield f"The same cause also affects {_listed(others)}."
         if shows_steps:
             yield from ("", *finding.steps, "")
         yield f"replay: {command_for(result.test)} --palm-steps"
-        yield advise_accepting("--palm-accept", finding.id, is_error=finding.is_error)
+        for shown, _ in _first_of_each_id(occurrences):
+            yield advise_accepting("--palm-accept", shown.id, is_error=shown.is_error)
 
     def _describe_unchecked(self) -> Iterator[str]:
         for endpoint, results in self._by_endpoint.items():
@@ -125,18 +132,14 @@ class Report:
 
 def _distinct_findings(result: Result) -> list[Finding]:
     """Leave out the findings that are probably another view of one that stays."""
-    ranked = sorted(result.findings, key=lambda finding: (finding.rank, not finding.racing_lines))
-    if len(result.endpoints) == 2:
-        return ranked[:1]  # either request may be held, and each way names other lines for the same missing lock
-    distinct: list[Finding] = []
-    for finding in ranked:
-        alike = [other for other in distinct if other.kind == finding.kind]
-        known_lines = {line for other in alike for line in other.racing_lines}
-        # One stale read usually leads to several writes, and one write may rest on several reads.
-        has_own_lines = bool(finding.racing_lines) and known_lines.isdisjoint(finding.racing_lines)
-        if has_own_lines or not alike:
-            distinct.append(finding)
-    return distinct
+    return [group[0] for group in group_replay(result.findings, is_pair=len(result.endpoints) == 2)]
+
+
+def _first_of_each_id(occurrences: list[Occurrence]) -> list[Occurrence]:
+    first: dict[str, Occurrence] = {}
+    for finding, result in occurrences:
+        first.setdefault(finding.id, (finding, result))
+    return list(first.values())
 
 
 def _is_checked(results: list[Result]) -> bool:

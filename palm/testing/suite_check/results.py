@@ -21,12 +21,15 @@ class Finding(Struct):
     """An error or a question.
 
     Attributes:
-        cause: A name without line numbers, such as `shop.take:stock`. The report has one finding for each.
+        cause: A name without line numbers, such as `shop.take:stock`.
         rank: The position in the report. Wrong data comes first.
         lines: The explanation.
         steps: A table of everything that the requests did.
         insert_line: The file and line of the write that raced, if that is an insert.
         racing_lines: The files and lines that the report blames for the read and the write, if they are known.
+        outcome: The part of `lines` that says what went wrong. The report shows only this part if another finding has
+            explained the same race.
+        former_ids: The ids under which 0.12.0 accepted the finding, and which therefore still do.
     """
 
     cause: str
@@ -37,11 +40,18 @@ class Finding(Struct):
     steps: list[str]
     insert_line: tuple[str, int] | None = None
     racing_lines: list[tuple[str, int]] = field(default_factory=list)
+    outcome: list[str] = field(default_factory=list)
+    former_ids: list[str] = field(default_factory=list)
 
     @property
     def id(self) -> str:
         """The name under which the user can accept the finding."""
         return f"{self.cause}:{self.kind.replace(' ', '-')}"
+
+    @property
+    def ids(self) -> set[str]:
+        """All names that accept the finding."""
+        return {self.id, *self.former_ids}
 
 
 class Checked(NamedTuple):
