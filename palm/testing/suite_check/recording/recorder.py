@@ -6,6 +6,7 @@ current request for the whole process, and requests that overlap cannot be recor
 
 from __future__ import annotations
 
+import posix  # a test may have mocked `os`
 import re
 import threading
 from collections.abc import Callable, Hashable, Iterator
@@ -18,9 +19,13 @@ from palm.sim.user_code.unsupported.real_io import RealIO
 from palm.testing.suite_check.recording.requests import Request, write_in
 from palm.testing.suite_check.results import NotChecked
 
+MAX_END_WAIT_S = 2
+"""How long the end of a test waits for a server in a thread, which may send its response before the request ends."""
+
 _OVERLAP = "the test sent several requests at once, so their writes cannot be told apart"
 _LATE_WRITE = "it writes while its response's body is read or closed, which a replay leaves out"
 _USES_TABLE = re.compile(r"(?i)\b(FROM|INTO|UPDATE)\b")
+_ENDING = re.compile(r"(?i)\s*(COMMIT|RELEASE|ROLLBACK)\b")
 _IS_INSIDE_REQUEST = ContextVar("palm.testing.is_inside_request", default=False)
 _STREAMING = ContextVar[Request | None]("palm.testing.streaming", default=None)
 
@@ -42,7 +47,9 @@ class Recorder:
         self._open: list[Request] = []
         self._wants_later_copy = False
         self.is_copying = False
-        self._lock = threading.RLock()
+        self._ignores_writes = False
+        self._pid = posix.getpid()
+        self._lock = threading.Condition()
 
     @property
     def is_outside_simulation(self) -> bool:
@@ -55,6 +62,13 @@ class Recorder:
         return self.is_on and self.is_outside_simulation and not _IS_INSIDE_REQUEST.get()
 
     @property
+    def can_record_unknown_client(self) -> bool:
+        """Whether a request that enters a framework is a new one, in the process that runs the tests."""
+        # The context variable alone does not tell: a thread pool loses it, and a server's connection may inherit it.
+        is_nested = any(request.is_client_known or _IS_INSIDE_REQUEST.get() for request in self._open)
+        return self.is_on and self.is_outside_simulation and not is_nested and posix.getpid() == self._pid
+
+    @property
     def current(self) -> Request | None:
         return next(iter(self._open), _STREAMING.get()) if self.is_on and not self.is_copying else None
 
@@ -62,11 +76,14 @@ class Recorder:
     def recording(self, request: Request) -> Iterator[None]:
         """Make `request` the current one during the `with` block."""
         with self._lock:
-            self._open.append(request)
-            if len(self._open) > 1:
-                for overlapping in self._open:
-                    overlapping.problem = _OVERLAP
+            for earlier in self._open:
+                earlier.problem = _OVERLAP
+            # A stream that a server in a thread keeps open must not prevent the check of a test client's requests.
+            if any(earlier.is_client_known == request.is_client_known for earlier in self._open):
+                request.problem = _OVERLAP
+                self._open.append(request)
             else:
+                self._open.insert(0, request)
                 with self.guarded(request):
                     self._on_begin(request)
         _IS_INSIDE_REQUEST.set(True)
@@ -76,12 +93,19 @@ class Recorder:
             _IS_INSIDE_REQUEST.set(False)
             with self._lock, self.guarded(request):
                 self._open.remove(request)
+                self._lock.notify_all()
                 self._on_end(request)
+
+    def wait_for_servers(self) -> None:
+        """Wait until the servers in the test's threads have ended the requests that can be replayed."""
+        with self._lock:
+            if any(request.writes and not request.problem and not request.is_client_known for request in self._open):
+                self._lock.wait(MAX_END_WAIT_S)
 
     @contextmanager
     def streaming(self, request: Request) -> Iterator[None]:
         """Report the writes of the `with` block, which reads or closes the body of an ended request, as unchecked."""
-        late = replace(request, writes=[], postgres_names=set(), problem=_LATE_WRITE)
+        late = replace(request, writes=[], postgres_names=set(), endings=set(), problem=_LATE_WRITE)
         token = _STREAMING.set(late)  # not among the open requests, because a stream may wait for one of those
         try:
             yield
@@ -94,7 +118,11 @@ class Recorder:
     def on_statement(self, sql: str, database: Hashable) -> Request | None:
         """Note a statement that is about to run. Returns the current request if it needs a copy of the database now."""
         request = self.current
-        if request is None or (write := write_in(sql)) is None:
+        if request is None or self._ignores_writes:
+            return None
+        if request.writes and (ending := _ENDING.match(sql)):
+            request.endings.add(ending[1].upper())
+        if (write := write_in(sql)) is None:
             return None
         is_first = not request.writes
         request.writes.append(write)
@@ -113,6 +141,15 @@ class Recorder:
             request.postgres_names.add(name)
             if len(request.postgres_names) > 1:
                 request.problem = request.problem or "it uses two PostgreSQL databases"
+
+    @contextmanager
+    def ignoring_writes(self) -> Iterator[None]:
+        """Attribute the writes of the `with` block to the test, although a request runs them."""
+        self._ignores_writes = True
+        try:
+            yield
+        finally:
+            self._ignores_writes = False
 
     @contextmanager
     def copying(self, request: Request) -> Iterator[None]:

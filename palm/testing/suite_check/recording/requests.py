@@ -56,6 +56,12 @@ class Request:
         app: The WSGI or ASGI application.
         context: The WSGI environment, or the ASGI scope.
         route: The pattern that the path has matched, such as `/stock/<item>/take`, or "" if that is unknown.
+        is_route_new: Whether version 0.12 did not know the route, and named the endpoint by its `shape`.
+        view: The function or class that has handled it, or "" if that is unknown.
+        mutations: The GraphQL mutations that it has run.
+        is_client_known: False if it was first seen when it entered the framework.
+        tests_writes: Those of its writes that have flushed changes of the test.
+        endings: Which of `COMMIT`, `RELEASE` and `ROLLBACK` came after its first write.
         has_lifespan: Whether the test has run the application's lifespan.
         database: A value that identifies the database of the writes.
         postgres_names: The names of the PostgreSQL databases that it has used.
@@ -77,6 +83,12 @@ class Request:
     postgres_names: set[str] = field(default_factory=set)
     copies: list[DatabaseCopy] = field(default_factory=list)
     problem: str = ""
+    is_route_new: bool = False
+    view: str = ""
+    mutations: list[str] = field(default_factory=list)
+    is_client_known: bool = True
+    tests_writes: set[Write] = field(default_factory=set)
+    endings: set[str] = field(default_factory=set)
 
     @property
     def shape(self) -> str:
@@ -85,7 +97,18 @@ class Request:
 
     @property
     def endpoint(self) -> str:
-        return f"{self.method} {self.route}" if self.route else self.shape
+        path = f"{self.method} {self.route}" if self.route else self.shape
+        return f"{path} ({', '.join(sorted(set(self.mutations)))})" if self.mutations else path
+
+    @property
+    def former_endpoint(self) -> str:
+        """The endpoint's name in version 0.12, which accepted ids may contain."""
+        return f"{self.method} {self.route}" if self.route and not self.is_route_new else self.shape
+
+    @property
+    def endpoint_key(self) -> str:
+        """Identifies the endpoint. Two applications, or two hosts of one, may have the same route."""
+        return f"{self.endpoint} {self.view}"
 
     @property
     def is_refused(self) -> bool:
@@ -95,7 +118,8 @@ class Request:
     def kind(self) -> str:
         """A text that is equal for requests that probably take the same path through the application."""
         writes = sorted(set(map(str, self.writes)))
-        return f"{self.endpoint} {'refused' if self.is_refused else 'accepted'} {writes}"
+        # The endings tell a dry run from a request that keeps the same writes.
+        return f"{self.endpoint_key} {'refused' if self.is_refused else 'accepted'} {writes} {sorted(self.endings)}"
 
     @property
     def has_safe_method(self) -> bool:
