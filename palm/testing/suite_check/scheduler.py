@@ -205,7 +205,7 @@ class Scheduler:
         self._recorder.is_on = False
         last = replace(requests[-1], status=job.status, route=job.route, body=job.body, writes=job.writes)
         both = [requests[0], last] if len(requests) == 2 else [last, last]
-        return simulation.check(both, job.database, job.postgres, self._drivers, parent)
+        return simulation.check(both, job.database, job.postgres, self._drivers, parent, checks_all=self._checks_all)
 
     # -- between tests ------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ commits, so no other connection could read them.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,7 +17,16 @@ from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.sql import rewrite
 from palm.testing.checking.inspector import Inspector
 from palm.testing.suite_check.databases import postgres_catalog
-from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Row, Table, subtract
+from palm.testing.suite_check.databases.rows import (
+    KEY_GAP,
+    MAX_DATABASE_BYTES,
+    TOO_LARGE,
+    Changes,
+    Row,
+    Table,
+    bare_name,
+    subtract,
+)
 from palm.testing.suite_check.results import NotChecked
 
 if TYPE_CHECKING:
@@ -110,8 +119,14 @@ class PostgresCopy:
     def __init__(self, schema: _Schema, contents: str) -> None:
         self._schema = schema
         self._contents = contents
+        self._later: tuple[PostgresCopy, Collection[str]] | None = None
         self.tables: dict[str, Table] = {}
         self._rows: dict[str, list[str]] = {}
+
+    def with_new_rows(self, later: PostgresCopy, skipped_tables: Collection[str]) -> PostgresCopy:
+        merged = PostgresCopy(self._schema, self._contents)
+        merged._later = later, skipped_tables
+        return merged
 
     def open(self, sim: Simulation) -> None:
         self.tables = {table.name: Table(table.key, table.references) for table in self._schema.tables}
@@ -122,11 +137,18 @@ class PostgresCopy:
         self._create_schema()
         self._query("SET session_replication_role = replica")  # which switches off triggers and foreign keys
         self._restore_script = self._script_for_rows()
+        if self._later is not None:
+            later, skipped_tables = self._later
+            self._restore_script += f";{later._script_for_new_rows(skipped_tables)}"
         self.restore()
         self._rows = self._read()
 
     def restore(self) -> None:
         self._query(self._restore_script)
+
+    def skip_keys(self) -> None:
+        skipped = f"nextval(seqrelid) + {KEY_GAP} * row_number() OVER (ORDER BY seqrelid)"
+        self._query(f"SELECT setval(seqrelid, least({skipped}, seqmax)) FROM pg_sequence")
 
     def rows(self) -> Iterator[Row]:
         return (json.loads(row) for rows in self._rows.values() for row in rows)
@@ -156,15 +178,27 @@ class PostgresCopy:
             pending = list(errors)
 
     def _script_for_rows(self) -> str:
-        tables, contents = self._schema.tables, json.loads(self._contents)
-        script = [f"DELETE FROM ONLY {table.name}" for table in tables]
-        for table, rows in zip(tables, contents, strict=False):
+        deletions = [f"DELETE FROM ONLY {table.name}" for table in self._schema.tables]
+        return ";".join([*deletions, *(insert for _, insert in self._inserts()), *self._sequence_positions()])
+
+    def _script_for_new_rows(self, skipped_tables: Collection[str]) -> str:
+        script = []
+        for table, insert in self._inserts():
+            if table.key and bare_name(table.name) not in skipped_tables:
+                key = ", ".join('"{}"'.format(column.replace('"', '""')) for column in table.key)
+                script.append(f"{insert} WHERE ({key}) NOT IN (SELECT {key} FROM {table.name})")
+        return ";".join([*script, *self._sequence_positions()])
+
+    def _inserts(self) -> Iterator[tuple[_TableDefinition, str]]:
+        for table, rows in zip(self._schema.tables, json.loads(self._contents), strict=False):
             if rows is not None:
                 source = f"unnest({_literal(rows)}::{table.name}[])"
-                script.append(f"INSERT INTO {table.name} ({table.columns}) SELECT {table.columns} FROM {source}")
-        for name, position in zip(self._schema.sequences, contents[len(tables) :], strict=True):
-            script.append(f"SELECT setval({_literal(name)}, {position})")
-        return ";".join(script)
+                yield table, f"INSERT INTO {table.name} ({table.columns}) SELECT {table.columns} FROM {source}"
+
+    def _sequence_positions(self) -> Iterator[str]:
+        positions = json.loads(self._contents)[len(self._schema.tables) :]
+        for name, position in zip(self._schema.sequences, positions, strict=True):
+            yield f"SELECT setval({_literal(name)}, {position})"
 
     def _read(self) -> dict[str, list[str]]:
         values = [f"to_json(ARRAY(SELECT to_json(palm_row.*)::text FROM ONLY {name} palm_row))" for name in self.tables]

@@ -9,9 +9,9 @@ import base64
 import json
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 from palm.testing.checking.facts import MARK, Fact, parse
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 MAX_DATABASE_BYTES = 32 << 20
 """The size limit of a copy. It is taken for every request that writes, and restored and read for every run."""
 TOO_LARGE = f"its database is larger than {MAX_DATABASE_BYTES >> 20} MB"
+KEY_GAP = 37
+"""`skip_keys` skips this many keys in the first table, twice as many in the second, and so on."""
 
 NEW, CHANGED, DELETED = "new row in", "changed row in", "deleted row in"
 IS_EMPTY = " is empty"
@@ -53,17 +55,28 @@ class DatabaseCopy(Protocol):
     tables: dict[str, Table]
     """Available once the copy has been opened."""
 
+    def with_new_rows(self, later: Self, skipped_tables: Collection[str]) -> Self:
+        """Return a copy that also has those rows of `later` whose primary keys are new."""
+
     def open(self, sim: Simulation) -> None:
         """Create the database that the simulation's processes will use."""
 
     def restore(self) -> None:
         """Undo all changes since the copy was taken."""
 
+    def skip_keys(self) -> None:
+        """Make the tables generate other keys, until the next `restore`."""
+
     def rows(self) -> Iterator[Row]:
         """Yield the rows of all tables, as they were when the copy was taken."""
 
     def changes(self) -> dict[str, Changes]:
         """Return the committed changes since `restore`, for the tables that have any."""
+
+
+def bare_name(table: str) -> str:
+    """Return a table's name as a `Write` has it: in lower case, and without its schema and quotes."""
+    return table.rpartition(".")[2].strip('"').lower()
 
 
 def subtract(rows: list[Any], others: list[Any]) -> Iterator[Any]:

@@ -6,15 +6,24 @@ Replays must commit, and each must begin with the same rows. So they run on a co
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from palm.sim.user_code.filesystem.sqlite import path_of
-from palm.testing.suite_check.databases.rows import MAX_DATABASE_BYTES, TOO_LARGE, Changes, Row, Table, subtract
+from palm.testing.suite_check.databases.rows import (
+    KEY_GAP,
+    MAX_DATABASE_BYTES,
+    TOO_LARGE,
+    Changes,
+    Row,
+    Table,
+    subtract,
+)
 from palm.testing.suite_check.results import NotChecked
 
 if TYPE_CHECKING:
@@ -24,6 +33,8 @@ MAX_LOCK_WAIT_S = 0.2
 """How long a copy waits for a commit. A connection with `locking_mode = EXCLUSIVE` would never let it read."""
 
 _TABLES = "SELECT name, sql FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
+_PRIMARY_KEY = re.compile(r"(?i)PRIMARY\s+KEY(\s*\([^)]*|(\s+ASC)?(\s+ON\s+CONFLICT\s+\w+)?)")
+"""The part of a table's definition that `AUTOINCREMENT` may follow."""
 
 
 def name_of(database: Any, is_uri: bool) -> str:
@@ -51,6 +62,7 @@ class SqliteCopy:
         self.path = Path()
         self.tables: dict[str, Table] = {}
         self._data = data
+        self._later: tuple[bytes, Collection[str]] | None = None
         self._columns: dict[str, list[str]] = {}
         self._rows: dict[str, list[tuple[Any, ...]]] = {}
 
@@ -75,10 +87,14 @@ class SqliteCopy:
                 return cls.of(other, name)
         return cls.of(connection, name)
 
+    def with_new_rows(self, later: SqliteCopy, skipped_tables: Collection[str]) -> SqliteCopy:
+        merged = SqliteCopy(self.name, self._data)
+        merged._later = later._data, skipped_tables
+        return merged
+
     def open(self, sim: Simulation) -> None:
         self.path, self._original = sim.folder / "replay.sqlite", sim.folder / "original.sqlite"
-        for path in (self.path, self._original):
-            path.write_bytes(self._data)
+        self._original.write_bytes(self._data)
         with closing(_connect(self._original)) as database:
             definitions = dict(database.execute(_TABLES))
             virtual = tuple(f"{name}_" for name, sql in definitions.items() if sql.upper().startswith("CREATE VIRTUAL"))
@@ -86,13 +102,27 @@ class SqliteCopy:
                 # The layout of a full-text index depends on the order of its writes.
                 if not f"{name}_".startswith(virtual):
                     self._add_table(database, name)
+            if self._later is not None:
+                self._add_new_rows(database, *self._later)
             self._rows = self._read(database)
+        self.path.write_bytes(self._original.read_bytes())
 
     def restore(self) -> None:
         # In place, because a lifespan may have opened the file already.
         with closing(_connect(self._original)) as original, closing(_connect(self.path)) as database:
             database.execute("PRAGMA synchronous = OFF")
             original.backup(database, progress=_refuse_to_wait)
+
+    def skip_keys(self) -> None:
+        with closing(_connect(self.path)) as database, database:
+            # This creates `sqlite_sequence`, and makes other connections read the schema again.
+            database.executescript(
+                "CREATE TABLE palm_keys (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE palm_keys"
+            )
+            database.execute("PRAGMA writable_schema = ON")
+            for number, (name, definition) in enumerate(database.execute(_TABLES).fetchall(), 1):
+                if name in self.tables and _has_generated_key(database, name):
+                    _skip_keys(database, name, definition, number * KEY_GAP)
 
     def rows(self) -> Iterator[Row]:
         return (dict(zip(self._columns[name], row, strict=True)) for name, rows in self._rows.items() for row in rows)
@@ -117,11 +147,39 @@ class SqliteCopy:
         self._columns[name] = [column for column, _ in columns]
         self.tables[name] = Table(key, references)
 
+    def _add_new_rows(self, database: sqlite3.Connection, data: bytes, skipped_tables: Collection[str]) -> None:
+        path = self.path.with_name("later.sqlite")
+        path.write_bytes(data)
+        database.execute("ATTACH ? AS later", [str(path)])
+        with database:
+            for name, table in self.tables.items():
+                if table.key and name.lower() not in skipped_tables:
+                    columns = ", ".join(map(_quoted, self._columns[name]))
+                    source = f"SELECT {columns} FROM later.{_quoted(name)}"
+                    database.execute(f"INSERT OR IGNORE INTO main.{_quoted(name)} ({columns}) {source}")
+
     def _read(self, database: sqlite3.Connection) -> dict[str, list[tuple[Any, ...]]]:
         return {
             name: database.execute(f"SELECT {', '.join(map(_quoted, columns))} FROM {_quoted(name)}").fetchall()
             for name, columns in self._columns.items()
         }
+
+
+def _has_generated_key(database: sqlite3.Connection, table: str) -> bool:
+    """Whether the primary key is the row id, which is the only kind that has no index."""
+    has_key = database.execute("SELECT 1 FROM pragma_table_info(?) WHERE pk", [table]).fetchall()
+    has_index = database.execute("SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'", [table]).fetchall()
+    return bool(has_key) and not has_index
+
+
+def _skip_keys(database: sqlite3.Connection, table: str, definition: str, count: int) -> None:
+    # Without AUTOINCREMENT, only an extra row would change the next key, and the application would see that row.
+    if "AUTOINCREMENT" not in definition.upper():
+        definition = _PRIMARY_KEY.sub(r"\g<0> AUTOINCREMENT", definition)
+        database.execute("UPDATE sqlite_master SET sql = ? WHERE type = 'table' AND name = ?", [definition, table])
+    if not database.execute("UPDATE sqlite_sequence SET seq = seq + ? WHERE name = ?", [count, table]).rowcount:
+        position = f"SELECT ?, coalesce(max(rowid), 0) + ? FROM {_quoted(table)}"
+        database.execute(f"INSERT INTO sqlite_sequence {position}", [table, count])
 
 
 def _connect(path: Path) -> sqlite3.Connection:

@@ -28,6 +28,8 @@ from palm.testing.suite_check.recording.requests import Request, Write, writes_i
 from palm.testing.suite_check.replay import applications
 from palm.testing.suite_check.replay.stand_ins import StandIns
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
+from palm.testing.suite_check.sends.model import Send
+from palm.testing.suite_check.sends.watcher import SendWatcher
 
 GAP_S = 0.02
 """The pause after a request, in which its background threads and tasks can finish."""
@@ -48,7 +50,7 @@ class Answer(NamedTuple):
     error: str = ""
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class Run:
     """The outcome of sending some requests.
 
@@ -57,6 +59,7 @@ class Run:
         facts: The changes to the database.
         first_facts: The changes after the first request alone, unless the requests overlapped.
         fault_step: The statement at which the first request was held or killed, if it got there.
+        sends: The mails, tasks and other outgoing calls, in order.
     """
 
     timeline: Timeline
@@ -64,6 +67,7 @@ class Run:
     facts: list[Fact] = field(default_factory=list)
     first_facts: list[Fact] = field(default_factory=list)
     fault_step: Step | None = None
+    sends: list[Send] = field(default_factory=list)
 
     def statements(self, turn: int) -> list[Step]:
         """Return the SQL of the request that was sent first (0) or second (1)."""
@@ -122,6 +126,8 @@ class Runs:
     Attributes:
         database: The database that the runs use.
         runs_lifespan: Whether the processes of an ASGI application run its lifespan.
+        serial_runs: The results of `serial` so far.
+        overlapped_runs: The results of `overlapped` so far.
     """
 
     def __init__(
@@ -134,6 +140,9 @@ class Runs:
         on_new_run: Callable[[], None],
     ) -> None:
         self.runs_lifespan = requests[-1].has_lifespan
+        self.serial_runs: list[Run] = []
+        self.overlapped_runs: list[Run] = []
+        self._send_watcher = SendWatcher(sim.timeline)
         self._sim, self._requests, self.database, self._stand_ins = sim, requests, database, stand_ins
         self._start_s, self._on_new_run = start_s, on_new_run
         self._handled_errors: dict[Execution | None, str] = {}
@@ -158,7 +167,24 @@ class Runs:
                 if turn == 0:
                     run.first_facts = self._read_facts()
 
-        return self._run(send, lambda run, step, phase: None)
+        self.serial_runs.append(self._run(send, lambda run, step, phase: None))
+        return self.serial_runs[-1]
+
+    def with_other_keys(self) -> tuple[Run, dict[Step, list[Fact]]]:
+        """Send only the first request, to tables that generate other keys. Also returns the changes at each commit."""
+        committed: dict[Step, list[Fact]] = {}
+
+        def read_commit(run: Run, step: Step, phase: Phase) -> None:
+            if phase == "after" and not step.is_uncommitted and (step.writes or step.is_in_transaction):
+                committed[step] = self._read_facts()
+
+        async def send(run: Run) -> None:
+            with outside_user_code():
+                self.database.skip_keys()
+            await self._send(run, 0)
+            run.first_facts = self._read_facts()
+
+        return self._run(send, read_commit), committed
 
     def overlapped(self, order: Sequence[int], moment: Moment, hold_ns: int) -> Run:
         """Hold the first request before one of its statements, and send the second meanwhile."""
@@ -173,7 +199,8 @@ class Runs:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             await asyncio.gather(first, self._send(run, order[1]))
 
-        return self._run(send, hold)
+        self.overlapped_runs.append(self._run(send, hold))
+        return self.overlapped_runs[-1]
 
     def killed(self, commit: int) -> Run:
         """Kill the first request's process after that many commits, and then send the second."""
@@ -200,6 +227,7 @@ class Runs:
         self._reset()
         timeline.steps, timeline.executions = [], []
         run = Run(copy.copy(timeline))
+        self._send_watcher.sends = run.sends
 
         def inject(step: Step, phase: Phase, effect: Effect) -> Fault | None:
             is_first = timeline.executions[:1] == [step.execution]
@@ -213,7 +241,7 @@ class Runs:
 
         timeline.injector = inject
         sim.complete(send(run))
-        timeline.injector = None
+        timeline.injector, self._send_watcher.sends = None, []
         if timeline.is_full:
             raise NotChecked(f"two of its requests take more than {MAX_STEPS:,} steps")
         timeline.steps, timeline.executions = [], []

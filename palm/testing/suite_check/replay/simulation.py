@@ -36,10 +36,11 @@ from palm.testing.suite_check.recording.drivers import Drivers, RecordedConnecti
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.confinement import Parent, deny_attach
 from palm.testing.suite_check.replay.findings import finding_of
-from palm.testing.suite_check.replay.runs import Runs
+from palm.testing.suite_check.replay.runs import Runs, writes_of
 from palm.testing.suite_check.replay.stand_ins import StandIns
 from palm.testing.suite_check.replay.verdicts import Judge
 from palm.testing.suite_check.results import Checked, NotChecked, ReplayDiffers
+from palm.testing.suite_check.sends.findings import SendRules
 
 
 def warm_up() -> None:
@@ -54,6 +55,8 @@ def check(
     postgres: PostgresServer | None,
     drivers: Drivers,
     parent: Parent,
+    *,
+    checks_all: bool,
 ) -> Checked:
     """Check two requests, which may be the same one twice.
 
@@ -87,8 +90,11 @@ def check(
     runs = Runs(sim, requests, database, stand_ins, start_s, on_new_run)
     sim.real_io.stop_following_calls()
     judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
-    findings = [finding_of(verdict, requests, database) for verdict in list(judge.verdicts())]
-    return Checked(findings, judge.gaps)
+    if not requests[1].writes and not any(map(writes_of, runs.serial_runs[-1].statements(0))):
+        return Checked([], [])  # the second request is refused even if it comes first
+    found = {verdict.run: finding_of(verdict, requests, database) for verdict in list(judge.verdicts())}
+    about_sends = SendRules(runs, requests, found, is_strict=checks_all).findings()
+    return Checked([*found.values(), *about_sends], judge.gaps)
 
 
 def _judge_of(runs: Runs, requests: Sequence[Request], first_refusal: Callable[[], str]) -> Judge:

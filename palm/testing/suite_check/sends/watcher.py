@@ -1,0 +1,80 @@
+"""Notes each call of a method in `SENDERS`, and adds it to the timeline. The patches stay, so this is for a child."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any
+
+from palm.sim.timeline.model import Timeline
+from palm.sim.user_code.effects import effect
+from palm.sim.user_code.environment import outside_user_code
+from palm.sim.user_code.origin import current_origin
+from palm.testing.suite_check.recording.hooks import Hooks
+from palm.testing.suite_check.sends.model import OUTGOING, Call, Send
+from palm.testing.suite_check.sends.senders import SENDERS, Describe
+
+_OPEN_SEND = ContextVar[Send | None]("palm.testing.open_send", default=None)
+
+
+class SendWatcher:
+    """Appends to `sends`, which its owner replaces for each run."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self.sends: list[Send] = []
+        self._timeline = timeline
+        Hooks({module: partial(self._patch, methods) for module, methods in SENDERS.items()})
+
+    def _patch(self, methods: Mapping[str, Describe], module: Any) -> None:
+        for path, describe in methods.items():
+            class_name, name = path.split(".")
+            owner = getattr(module, class_name, None)
+            real = inspect.getattr_static(owner, name, None)
+            # If the test has mocked the class or the method, the rule for mocks applies.
+            if issubclass(type(owner), type) and inspect.isfunction(real) and not hasattr(real, "mock_calls"):
+                setattr(owner, name, self._watched(real, describe))
+
+    def _watched(self, real: Callable[..., Any], describe: Describe) -> Callable[..., Any]:
+        @wraps(real)
+        def method(*args: Any, **options: Any) -> Any:
+            with self._noting(self._call_of(describe, args, options)):
+                return real(*args, **options)
+
+        @wraps(real)
+        async def async_method(*args: Any, **options: Any) -> Any:
+            with self._noting(self._call_of(describe, args, options)):
+                return await real(*args, **options)
+
+        return async_method if inspect.iscoroutinefunction(real) else method
+
+    def _call_of(self, describe: Describe, args: tuple[Any, ...], options: dict[str, Any]) -> Call | None:
+        if self._timeline.current_execution() is None or _is_lower_layer():
+            return None
+        # Wrong arguments are for the library to report.
+        with outside_user_code(), suppress(TypeError, AttributeError, ValueError):
+            return describe(*args, **options)
+        return None
+
+    @contextmanager
+    def _noting(self, call: Call | None) -> Iterator[None]:
+        if call is None:
+            yield
+            return
+        index, outer = len(self._timeline.steps), _OPEN_SEND.get()
+        with effect(OUTGOING, call.name.replace(" ", ":"), writes=False):
+            if index < len(self._timeline.steps):  # an import, for example, takes no steps
+                self.sends.append(Send(call, self._timeline.steps[index], outer))
+                _OPEN_SEND.set(self.sends[-1])
+            try:
+                yield
+            finally:
+                _OPEN_SEND.set(outer)
+
+
+def _is_lower_layer() -> bool:
+    """Whether a library is only carrying out a send that has been noted, as urllib3 does for requests."""
+    outer = _OPEN_SEND.get()
+    return outer is not None and not outer.call.is_guess and outer.step.source == current_origin().source
