@@ -238,12 +238,15 @@ def missing_parent(tx: TaskTransaction, number: int) -> str | None:
     return rows[0][0] if rows else None
 
 
-def replay(tx: TaskTransaction, numbers: Collection[int], routes: Collection[Route] | None = None) -> list[int]:
+def replay(
+    tx: TaskTransaction, numbers: Collection[int], routes: Collection[Route] | None = None, *, resumes: bool = False
+) -> list[int]:
     """Queue these failed tasks again, along with the tasks that failed because of them and have one of `routes`.
-    Returns the tasks to settle.
+    With `resumes`, they start at the stage of their last claim. Returns the tasks to settle.
     """
     tx.for_tasks("UPDATE palm_tasks SET start_by = NULL, not_before = NULL WHERE number {numbers}", numbers)
-    is_free, resumes = "key IS NULL AND is_blocked = 0", f"replay_from = '{FAILED_STAGE}'"
+    is_free = "key IS NULL AND is_blocked = 0"
+    keeps_stage = "resume_payload IS NOT NULL" if resumes else f"replay_from = '{FAILED_STAGE}'"
     replayed: list[int] = []
     while numbers:
         replayed += tx.update_waiting(
@@ -251,8 +254,8 @@ def replay(tx: TaskTransaction, numbers: Collection[int], routes: Collection[Rou
             f"due_at = CASE WHEN {is_free} THEN CAST(? AS DOUBLE PRECISION) END, "
             f"is_blocked = CASE WHEN {is_free} THEN 0 ELSE 1 END, needs_check = CASE WHEN {is_free} THEN 0 ELSE 1 END, "
             f"crashes = 0, error = NULL, finished_at = NULL, failed_tries = 0, {GO_HOME}, "
-            f"resume_stage = CASE WHEN {resumes} THEN resume_stage ELSE 0 END, "
-            f"resume_payload = CASE WHEN {resumes} THEN resume_payload END",
+            f"resume_stage = CASE WHEN {keeps_stage} THEN resume_stage ELSE 0 END, "
+            f"resume_payload = CASE WHEN {keeps_stage} THEN resume_payload END",
             numbers,
             tx.now,
             where=CAN_BE_REPLAYED,

@@ -22,6 +22,7 @@ from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Statement, Transaction, confirmed_reads
 from palm.tasks import blocking, conditions
 from palm.tasks.compensations import Compensation, compensations_of
+from palm.tasks.failed_stage import STAGE_COLUMNS, FailedStage, MissingInput, failed_stage_of
 from palm.tasks.insertion import Insertion
 from palm.tasks.notices import CANCELLED, work_channel
 from palm.tasks.records import (
@@ -122,6 +123,11 @@ class TaskTable:
     def payload(self, id: str) -> bytes:
         return bytes(self.look_up(id, "payload")[0])
 
+    def failed_stage(self, id: str) -> FailedStage | MissingInput | None:
+        """Return the stage at which a task has failed, or None if the task has not."""
+        row = self.look_up(id, f"error IS NOT NULL, {STAGE_COLUMNS}")
+        return failed_stage_of(row[1:]) if row[0] else None
+
     def cancel(self, id: str) -> bool:
         """Cancel the task with this id. Returns False if the task had already finished."""
         return self._cancel(self.look_up(id, "number")) > 0
@@ -159,9 +165,11 @@ class TaskTable:
         self.settle([task.number for task in tasks if task.is_watched])
         return len(tasks)
 
-    def replay(self, id: str, routes: Collection[Route] | None = None) -> None:
+    def replay(self, id: str, routes: Collection[Route] | None = None, *, resumes: bool = False) -> None:
         """Queue a failed task again, along with the tasks that failed because of it. If `routes` is given, those with
-        another route stay failed. Raises BadRequest if the task has not failed, or cannot be replayed.
+        another route stay failed. With `resumes`, it starts at the failed stage.
+
+        Raises BadRequest if the task has not failed, or cannot be replayed.
         """
         with self.transaction() as tx:
             number, state, replay_from = self.find(tx.raw, id, "number, state, replay_from")
@@ -172,8 +180,26 @@ class TaskTable:
                     f"task {id!r} cannot be replayed, because an at_most_once stage would run again, and its route "
                     "cannot be resumed after that stage: enqueue the remaining work as a new task"
                 )
-            replayed = blocking.replay(tx, [number], routes)
+            if resumes:
+                self._require_stage_input(tx, id)
+            replayed = blocking.replay(tx, [number], routes, resumes=resumes)
         self.settle(replayed)
+
+    def _require_stage_input(self, tx: TaskTransaction, id: str) -> None:
+        sql, values = self._query_by_id(id, STAGE_COLUMNS)
+        lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
+        for row in tx.execute(f"{sql} AND error IS NOT NULL {lock}", values):
+            if isinstance(found := failed_stage_of(row), MissingInput):
+                raise BadRequest(
+                    f"task {id!r} cannot resume, because the input of its failed stage is missing: {found.reason}. "
+                    "A replay without --resume repeats the earlier stages"
+                )
+
+    def failed_ids(self, server: str | None = None, function: str = "") -> list[str]:
+        """List the failed tasks that match, except cancelled ones, oldest first."""
+        with confirmed_reads(), self.journal.transaction(read_only=True) as tx:
+            where, values = self.condition(tx, ["failed"], server, function)
+            return [id for (id,) in tx.execute(f"SELECT id FROM palm_tasks WHERE {where} ORDER BY number", values)]
 
     def routes_of_replay(self, id: str) -> set[Route]:
         """Return the routes of the tasks that `replay` would queue."""

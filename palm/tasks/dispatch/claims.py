@@ -75,9 +75,7 @@ _DONE = (
     "result_count = ?, result_form = ?"
 )
 
-_FAIL_WHILE_RUNNING = (
-    f"{FAIL}, failed_tries = 0, resume_payload = CASE WHEN replay_from IS NOT NULL THEN resume_payload END"
-)
+_FAIL_WHILE_RUNNING = f"{FAIL}, failed_tries = 0"
 _FAIL_AND_END_CLAIM = f"{_FAIL_WHILE_RUNNING}, {_END_CLAIM}"
 _DELAY = (
     "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "

@@ -1,0 +1,49 @@
+"""Finds the stage at which a task has failed, and its input.
+
+The journal keeps the input of a task's last claim. That is the failed stage's own, unless the claim covered several.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from palm.core.route import Branching, Stage
+from palm.errors import HandlerFailed
+from palm.ports.journal import Row
+from palm.tasks.records import decode_error, parse_queue
+
+STAGE_COLUMNS = "queue, error, payload, resume_stage, resume_payload, is_split"
+
+
+class FailedStage(NamedTuple):
+    """A stage, its position in the route, and its input, which has several parts if an earlier stage has split it."""
+
+    position: int
+    stage: Stage
+    payloads: list[bytes]
+
+
+class MissingInput(NamedTuple):
+    reason: str
+
+
+def failed_stage_of(row: Row) -> FailedStage | MissingInput:
+    """Convert the `STAGE_COLUMNS` of a failed task."""
+    queue, stored_error, payload, position, stage_input, is_split = row
+    route, error = parse_queue(queue).route, decode_error(stored_error)
+    stage = route[position]
+    is_split = is_split and position > 0  # a replay does not reset the column
+    suspects = route[position:] if is_split or isinstance(route, Branching) else (stage,)
+    if isinstance(error, HandlerFailed) and (raiser := Stage(error.server, error.function)) in route:
+        if raiser != stage:
+            return MissingInput(f"{raiser} got its input directly from the stage before it, not through the journal")
+        suspects = tuple(suspect for suspect in suspects if suspect == raiser)
+    if len(suspects) > 1:
+        return MissingInput(f"the stages from {stage} on were sent together, and any of them may have failed")
+    if not position:
+        return FailedStage(0, stage, [bytes(payload)])
+    if stage_input is None:
+        return MissingInput(f"a worker of PALM 0.12.0 or earlier has erased the input of {stage}")
+    return FailedStage(position, stage, msgspec.msgpack.decode(stage_input) if is_split else [bytes(stage_input)])

@@ -1,0 +1,93 @@
+"""A failed task keeps the input of its failed stage, and `palm tasks replay --resume` starts there."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import palm
+from palm.cli.main import main
+from tests.released.test_together import RELEASES, released
+from tests.support.forking_cluster import forking_cluster
+
+__all__ = ["released"]  # a fixture
+
+BOOKING = str(Path(__file__).with_name("booking.py"))
+ROUTE = ["desk.book", "desk.forward", "desk.confirm"]
+RELEASE_0_3, RELEASE_0_12 = "334e9b3d", "95bdca75"
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
+def client(request, tmp_path, monkeypatch):
+    url = f"sqlite:///{tmp_path}/journal.db" if request.param == "sqlite" else request.getfixturevalue("postgres_url")
+    monkeypatch.setenv("PALM_JOURNAL", url)
+    with palm.Client() as opened:
+        yield opened
+
+
+@pytest.fixture
+def real(client):
+    with forking_cluster() as started:
+        yield started
+
+
+def fail_and_fix(client, folder, route=ROUTE):
+    folder.mkdir()
+    task = client.enqueue(route, bytes(folder), id=folder.name, headers={"token": "s3cret"})
+    with pytest.raises(palm.HandlerFailed):
+        task.result(timeout=60)
+    (folder / "log").unlink()
+    (folder / "fixed").touch()
+
+
+def calls_of_replay(client, folder):
+    client.task(folder.name).results(timeout=60)
+    return sorted((folder / "log").read_text().split())
+
+
+def test_input_is_shown_and_only_resume_starts_with_it(client, real, tmp_path, capsys):
+    real.serve(script=BOOKING)
+    fail_and_fix(client, tmp_path / "plain")
+    fail_and_fix(client, tmp_path / "joint", ["desk.book_two", "desk.forward", "desk.confirm"])
+    fail_and_fix(client, tmp_path / "resumed")
+    fail_and_fix(client, tmp_path / "split", ["desk.book_two", "desk.confirm"])
+
+    assert main(["tasks", "show", "plain", "--json"]) == main(["tasks", "show", "plain"]) == 0
+    as_json, text = capsys.readouterr().out.split("\n", 1)
+    shown, ticket = json.loads(as_json), f"{tmp_path}/plain|7"
+    assert shown["failed_stage"] == {"index": 2, "function": "desk.confirm", "inputs": [{"text": ticket}]}
+    assert shown["header_names"] == ["token"] and "s3cret" not in as_json + text
+    assert f"input  b'{ticket}'" in text and "headers  token" in text
+
+    assert main(["tasks", "replay", "plain"]) == 0
+    assert main(["tasks", "replay", "--all", "--resume"]) == 1
+    assert "'joint' cannot resume" in capsys.readouterr().err and client.task("joint").info().state == "failed"
+    assert calls_of_replay(client, tmp_path / "plain") == ["book", "confirm7"]
+    assert calls_of_replay(client, tmp_path / "resumed") == ["confirm7"]
+    assert calls_of_replay(client, tmp_path / "split") == ["confirm7", "confirm8"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index(RELEASE_0_3) :][::-1])
+def test_replay_by_an_earlier_release_starts_where_it_did(client, real, release, released, tmp_path):
+    real.serve(script=BOOKING)
+    fail_and_fix(client, tmp_path / "task")
+    subprocess.run([sys.executable, released, "tasks", "replay", "task"], check=True)
+    # Release 0.3.0 has never reset the stage.
+    assert calls_of_replay(client, tmp_path / "task") == ["book"] * (release != RELEASE_0_3) + ["confirm7"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", [RELEASE_0_12, "c0e285a0", "b3be1ae2"])
+def test_earlier_worker_runs_a_resumed_task_but_keeps_no_input(client, real, released, tmp_path, capsys):
+    new = real.serve(script=BOOKING)
+    fail_and_fix(client, tmp_path / "kept")
+    new.interrupt()
+    new.wait()
+    real.start("run", BOOKING, script=released).wait_for("serves at")
+    fail_and_fix(client, tmp_path / "erased")
+    assert main(["tasks", "replay", "--resume", "erased", "kept"]) == 1
+    assert "'erased' cannot resume" in capsys.readouterr().err
+    assert calls_of_replay(client, tmp_path / "kept") == ["confirm7"]
