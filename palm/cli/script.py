@@ -16,6 +16,7 @@ with ignoring_user_folder():
     from palm.cli.run_server_arguments import validate_server_spec
     from palm.errors import BadRequest
     from palm.process.channel import supervisor_channel
+    from palm.process.crash_tracebacks import enable_crash_tracebacks
     from palm.process.dev_registry import DevRegistry
     from palm.process.launch import own_launch
     from palm.process.options import EXIT_USAGE_ERROR
@@ -39,6 +40,7 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
             raise  # do not exit an interactive session
         print(f"palm: {error}", file=sys.stderr)
         sys.exit(EXIT_USAGE_ERROR)
+    enable_crash_tracebacks()
     end_with_parent()
     exit_on_sigterm_as_init()
     supervisor_channel()  # keep child processes from inheriting the supervisor's environment variable

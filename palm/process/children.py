@@ -22,6 +22,7 @@ from palm.net.children.python import CONNECTION_REFUSED, PythonAdapter
 from palm.net.client_world import NetWorld
 from palm.net.system.machine import thread_limit_env
 from palm.ports.child import Child, ChildConfig, MarkCallback, Parent
+from palm.process.crash_tracebacks import enable_crash_tracebacks
 from palm.process.options import ServerOptions
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
@@ -95,6 +96,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
     """The entry point of a Python child process. The `run` callback executes the user's program again in the child
     process, and runs the functions of the server class that the program defines.
     """
+    enable_crash_tracebacks()
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)
     watch_own_stop_signals(SIGNALS, _on_own_signal)  # before the program can run `from os import kill`

@@ -26,6 +26,7 @@ from palm.django.connections import journal_url
 from palm.django.worker import choose_queues, prepare_connections, worker_class
 from palm.process.channel import supervisor_channel
 from palm.process.children import own_signal_listeners
+from palm.process.crash_tracebacks import enable_crash_tracebacks
 from palm.process.dev_registry import DevRegistry, start_private_registry
 from palm.process.launch import own_launch
 from palm.process.parent import end_with_parent
@@ -64,6 +65,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
             super().check()
 
     def handle(self, **options: Any) -> None:
+        enable_crash_tracebacks()
         end_with_parent()
         exit_on_sigterm_as_init()
         supervisor_channel()  # keep child processes from inheriting the supervisor's environment variable
