@@ -316,8 +316,8 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
 
     simulations: list[Simulation] = []
 
-    def make(server: Callable[[], object], *, name: str, **options: Any) -> Simulation:
-        sim = simulate(server, name=name, seed=palm_seed, **options)
+    def make(server: Callable[[], object], *, seed: int = palm_seed, **options: Any) -> Simulation:
+        sim = simulate(server, seed=seed, **options)
         simulations.append(sim.__enter__())
         request.node.stash.setdefault(_SIMULATIONS, []).append(sim)
         return sim

@@ -7,7 +7,7 @@ import sys
 import warnings
 from collections import Counter
 from contextlib import ExitStack, chdir, contextmanager
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Awaitable, Callable, ClassVar, Iterator
 
@@ -17,7 +17,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from palm.core.application_errors import label_of
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
+from palm.core.route import RouteText, branches_after, parse_route, stage_after
 from palm.errors import ApplicationError
+from palm.runtime.user_code.declarations.signatures import default_name
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
@@ -73,7 +75,8 @@ class PalmMachine(RuleBasedStateMachine):
 
     Attributes:
         server: The server class.
-        route: The function to call, as `"server.function"`.
+        route: The function to call, as `"server.function"`, or a list of stages. Start the other stages' servers in
+            `palm_setup`. `server` then gets the name that is left, and only its instances get faults.
         instances: The number of instances. Defaults to 2.
         service_s: The simulated seconds that each message takes. Defaults to 0.05.
         step_s: The simulated seconds that pass after each rule. Defaults to 0.5.
@@ -97,7 +100,7 @@ class PalmMachine(RuleBasedStateMachine):
     """
 
     server: ClassVar[Callable[[], object]]
-    route: ClassVar[str]
+    route: ClassVar[RouteText]
     instances: ClassVar[int] = 2
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
@@ -212,28 +215,33 @@ class PalmMachine(RuleBasedStateMachine):
     @initialize(seed=st.integers(0, 2**32))
     def begin(self, seed: int) -> None:
         """Internal: the initial Hypothesis rule, which starts the simulated cluster."""
-        name = self.route.partition(".")[0]
-        kind = type(self).server
         is_durable = inspect.getattr_static(self, "durable", False) is True
         sim = Simulation(seed=seed, durable=is_durable)
-        start_server = partial(sim.serve, kind, name=name, instances=self.instances, service_s=self.service_s)
         if type(self).palm_setup is PalmMachine.palm_setup:
             # Without a set-up, the test and the servers share all globals and files, as they do in `simulate`.
-            start_server()
+            self.__start_server(sim)
             sim.__enter__()
         else:
-            self.__start_with_setup(sim, seed, start_server)
+            self.__start_with_setup(sim, seed)
         self.sim = sim
         self.client = self.sim.client()
         self.client.connect()
-        self.names = [f"{name}[{index}]" for index in range(self.instances)]
+        self.names = [f"{self.__server_name}[{index}]" for index in range(self.instances)]
         if callable(self.palm_headers):
             self.palm_headers = self.palm_headers()
             if inspect.iscoroutine(self.palm_headers):
                 self.palm_headers = sim.complete(self.palm_headers)
             self.__login_calls = len(sim.timeline.executions)
 
-    def __start_with_setup(self, sim: Simulation, seed: int, start_server: Callable[[], object]) -> None:
+    def __start_server(self, sim: Simulation) -> None:
+        kind = type(self).server
+        names = [stage.server for stage in parse_route(self.route)]
+        candidates = [name for name in names if name not in sim.cluster.instances] or names
+        own_name = default_name(kind.__name__) if inspect.isclass(kind) else ""
+        self.__server_name = own_name if own_name in candidates else candidates[0]
+        sim.serve(kind, name=self.__server_name, instances=self.instances, service_s=self.service_s)
+
+    def __start_with_setup(self, sim: Simulation, seed: int) -> None:
         modules, project = _module_state_of(type(self)), Path.cwd()
         sim.on_server_module = modules.watch
         with ExitStack() as isolation, ExitStack() as on_error:
@@ -245,7 +253,7 @@ class PalmMachine(RuleBasedStateMachine):
             on_error.enter_context(sim)
             if inspect.iscoroutine(pending := self.palm_setup(sim)):
                 sim.complete(pending)
-            start_server()
+            self.__start_server(sim)
             self.__is_set_up = True
             # From here on, `teardown` closes both.
             on_error.pop_all()
@@ -340,11 +348,18 @@ class PalmMachine(RuleBasedStateMachine):
             self.__warn_if_all_raised()
 
     def __count_outcomes(self, sim: Simulation) -> None:
-        server_name = self.route.partition(".")[0]
+        route = parse_route(self.route)
+        servers = {stage.server for stage in route}
+        # A message has no result yet when one of these returns.
+        earlier_stages = {str(stage) for stage in route} - {
+            str(stage)
+            for index, stage in enumerate(route)
+            if stage_after(route, index) == len(route) and not branches_after(route, index)
+        }
         for execution in sim.timeline.executions[self.__login_calls :]:
-            if not execution.function.startswith(f"{server_name}."):
+            if execution.function.partition(".")[0] not in servers:
                 continue
-            if execution.outcome == "returned":
+            if execution.outcome == "returned" and execution.function not in earlier_stages:
                 self.__outcomes[""] += 1
             elif execution.outcome == "raised":
                 self.__outcomes[f"{execution.function} raised {execution.result}"] += 1

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Iterator, Mapping, Sequence, TypeGuard
 
 from palm.client.client import Client
+from palm.core.route import RouteText
 from palm.errors import ApplicationError, HandlerFailed
 from palm.messaging.jobs.job import Job
 from palm.sim.network import Rule
@@ -23,9 +24,9 @@ class Sent:
     """The application errors that `results` has skipped so far, by the index of their payload."""
 
 
-def send(client: Client, route: str, payloads: Sequence[Any], headers: Mapping[str, str] | None = None) -> Sent:
+def send(client: Client, route: RouteText, payloads: Sequence[Any], headers: Mapping[str, str] | None = None) -> Sent:
     """Start a job without waiting for it. Failed messages raise no exception, and only appear in the job's counts."""
-    job = client.job(payloads, [route], errors="yield", headers=headers)
+    job = client.job(payloads, route, errors="yield", headers=headers)
     answers: dict[int, ApplicationError] = {}
 
     def is_result(outcome: object) -> TypeGuard[bytes]:
