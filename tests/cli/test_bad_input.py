@@ -40,7 +40,7 @@ CLASSES = {
     "ends.py": f"import sys\n{CLEAN}    line = print\nsys.exit(3)\n",
     "imports.py": f"import nowhere_to_be_found\n{CLEAN}    line = print\n",
     "derived.py": "from elsewhere import Base\n\nclass Clean(Base):\n    line = print\n",
-    "sends.py": "def few(random):\n    yield b'1'\ndef text(random):\n    yield 'one'\ndef falls(random):\n    yield 1 / 0\n",
+    "sends.py": "def few(random):\n    yield b'1'\ndef none(random):\n    yield None\ndef falls(random):\n    yield 1 / 0\n",
     "checks.py": "def good(history):\n    return ''\ndef falls(history):\n    return 1 / 0\n",
 }
 
@@ -107,7 +107,7 @@ RUNNING: dict[str, tuple[bytes, str]] = {
     "a file that ends the process": (changed("clean.py:", "ends.py:"), "ends.py does not load: SystemExit: 3 ("),
     "a file that does not import": (changed("clean.py:", "imports.py:"), "imports.py does not load: ModuleNotFoundError: No module named 'nowhere_to_be_found' ("),
     "payloads that end": (changed("payload: words", 'payload: "sends.py:few"'), "payloads of main: few yielded only 1, but the job needs more ("),
-    "payloads of text": (changed("payload: words", 'payload: "sends.py:text"'), "payloads of main: text yielded str as payload 0, but it must yield bytes ("),
+    "payloads of None": (changed("payload: words", 'payload: "sends.py:none"'), "payloads of main: payload 0 of none cannot be sent: None cannot be a payload"),
     "payloads that fall over": (changed("payload: words", 'payload: "sends.py:falls"'), "payloads of main: falls raised ZeroDivisionError: division by zero ("),
     "a check that falls over": (changed("check: exactly-once, job: main", 'check: custom, run: "checks.py:falls"'), "check falls raised ZeroDivisionError: division by zero ("),
 }  # fmt: skip
