@@ -1,4 +1,4 @@
-"""Parses the blocks of a scenario file that declare simulated external services (`world.services`) and environment
+"""Parses the blocks of a scenario file that declare external services (`world.services`) and environment
 variables (`world.env`).
 """
 
@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import combinations
-from typing import Annotated
+from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
 from palm.errors import BadRequest
@@ -19,7 +19,18 @@ from palm.scenario.yaml_strict import Node, node_at
 from palm.sim.services.postgres.addresses import Destination
 from palm.sim.services.service import LOOPBACK, parse_url
 
-_SCHEMES = ("http", "https", "redis", "rediss")
+_SCHEMES = ("http", "https", "redis", "rediss", "smtp")
+
+
+class Address(NamedTuple):
+    host: str
+    port: int
+
+
+def address_of(host: str, port: int) -> Address:
+    """Return an address that equals those of the host's other spellings."""
+    host = host.lower().rstrip(".")
+    return Address(LOOPBACK if host in ("localhost", "::1") else host, port)
 
 
 def _parse_url(text: str) -> str:
@@ -32,15 +43,15 @@ def _parse_url(text: str) -> str:
 
 
 _URL = scalar(
-    "a URL such as http://bank, redis://cache:6379 or postgresql://db/shop",
+    "a URL such as http://bank, redis://cache:6379, smtp://mail:25 or postgresql://db/shop",
     _parse_url,
-    pattern=f"^(https?|rediss?|{SCHEME})://",
+    pattern=f"^(https?|rediss?|smtp|{SCHEME})://",
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceBlock:
-    """A simulated HTTP, Redis or PostgreSQL service. The key `run` names the WSGI or ASGI application of an HTTP
+    """An HTTP, Redis, mail or PostgreSQL service. The key `run` names the WSGI or ASGI application of an HTTP
     service. The key `setup` names a function that receives the URL of a PostgreSQL database, and creates its tables.
     """
 
@@ -58,7 +69,20 @@ class ServiceBlock:
     def kind(self) -> str:
         if self.database is not None:
             return "PostgreSQL"
+        if self.url.lower().startswith("smtp"):
+            return "mail"
         return "HTTP" if self.url.lower().startswith("http") else "Redis"
+
+    @property
+    def address(self) -> Address:
+        """The declared host and port of an HTTP, Redis or mail service."""
+        _, host, port = parse_url(self.url, _SCHEMES)
+        return address_of(host, port)
+
+    @property
+    def path(self) -> str:
+        """The path at which an HTTP service's application is mounted, without a trailing slash."""
+        return urlsplit(self.url).path.rstrip("/")
 
 
 def _check_service(service: ServiceBlock, node: Node) -> None:
@@ -79,21 +103,12 @@ def check_together(services: Mapping[str, ServiceBlock], node: Node) -> None:
         position, kinds = node_at(node, name).position, {first.kind, second.kind}
         if kinds == {"PostgreSQL"}:
             position.reject(f"the simulator has only one PostgreSQL database, which {first_name!r} already declares")
-        if "PostgreSQL" in kinds or _address(first) != _address(second):
+        if "PostgreSQL" in kinds or first.address != second.address:
             continue
-        if kinds == {"HTTP", "Redis"}:
+        if len(kinds) > 1:
             position.reject(f"the service {first_name!r} already listens on this host and port")
-        if kinds == {"HTTP"} and _path(first) == _path(second):
+        if kinds == {"HTTP"} and first.path == second.path:
             position.reject(f"the service {first_name!r} already serves this URL")
-
-
-def _address(service: ServiceBlock) -> tuple[str, int]:
-    _, host, port = parse_url(service.url, _SCHEMES)
-    return LOOPBACK if host in ("localhost", "::1") else host, port
-
-
-def _path(service: ServiceBlock) -> str:
-    return urlsplit(service.url).path.rstrip("/")
 
 
 SERVICES = map_of(block_of(ServiceBlock, "service", check=_check_service))

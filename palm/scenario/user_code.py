@@ -11,8 +11,8 @@ from typing import Any
 from palm.errors import ScenarioError
 from palm.scenario.modules import Module, loaded_with, unloaded_files
 from palm.scenario.sources import CodeRef
-from palm.sim.user_code import sandbox
-from palm.sim.user_code.server_files import as_script, load_class, load_function
+from palm.sim.user_code import fakes, sandbox
+from palm.sim.user_code.server_files import as_script, load_class, load_fake, load_function, load_with_fakes
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 from palm.wire.schemas import allow_schema_conflicts
@@ -28,9 +28,29 @@ def server_of(code: CodeRef, seed: int) -> Callable[[], object]:
 
 
 def function_of(code: CodeRef) -> Callable[[Any], object]:
-    """Load a function or a web application."""
+    """Load a payload or set-up function."""
     if code.module is None:
         return load_function(code.file, code.class_name)
+    return _import_in_sandbox(code.module, code.class_name, 0)
+
+
+def fake_of(code: CodeRef) -> Callable[..., object]:
+    """Load a fake's web application. The run's checks and programs share its module, and the user's that it imports."""
+    shared = fakes.start_sharing()
+    shared.replace_copies()
+    if code.module is None:
+        return load_fake(code.file, code.class_name, shared)
+    application = _import_in_sandbox(code.module, code.class_name, 0)
+    for name in loaded_with([code.module]):
+        shared.add(sys.modules[name])
+    return application
+
+
+def check_or_program_of(code: CodeRef) -> Callable[[Any], object]:
+    """Load a function that sees what the run's fakes have recorded."""
+    if code.module is None:
+        return load_with_fakes(code.file, code.class_name)
+    fakes.expose()
     return _import_in_sandbox(code.module, code.class_name, 0)
 
 

@@ -35,6 +35,7 @@ from palm.scenario.parsers import (
     scalar,
     schema_of,
 )
+from palm.scenario.service_addresses import with_declared_urls
 from palm.scenario.services import ENV, SERVICES, ServiceBlock
 from palm.scenario.sources import RUN, CodeRef
 from palm.scenario.targets import LINK_PATTERN, LOCAL, parse_between
@@ -294,8 +295,11 @@ class WorldBlock:
     )
     env: Annotated[Mapping[str, str], FieldKey("env", ENV)] = field(default_factory=lambda: MappingProxyType({}))
     """The environment variables to set while the scenario runs. The placeholder `{folder}` in a value is replaced by
-    the path of a new temporary directory.
+    the path of a new temporary directory, and `{NAME.host}` and `{NAME.port}` by the address of the service NAME.
     """
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "env", with_declared_urls(self.env, self.services))
 
     @property
     def database(self) -> Destination | None:

@@ -8,6 +8,7 @@ concern messages, server instances and registry leases. Individual network frame
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from email.message import EmailMessage
 from enum import Enum
 from typing import Iterable, Mapping, NamedTuple, Sequence
 
@@ -212,3 +213,5 @@ class History:
     """
     left_open: Sequence[str] | None = None
     """Descriptions of the resources that were still open at the end of the run, or None if leaks were not checked."""
+    mail: Mapping[str, Sequence[EmailMessage]] = field(default_factory=dict)
+    """The messages that each mail service received, by its name in the scenario."""

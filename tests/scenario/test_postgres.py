@@ -142,7 +142,7 @@ def test_a_sweep_shrinks_a_failure_to_a_file_that_fails_again(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({DATABASE: 'db: {url: "smtp://mail"}'}, "a URL such as"),
+        ({DATABASE: 'db: {url: "amqp://queue"}'}, "a URL such as"),
         ({DATABASE: 'db: {url: "mysql://db/shop"}'}, "a URL such as"),
         ({DATABASE: 'db: {url: "postgresql://db:port/shop"}'}, "a URL such as"),
         ({"setup:": "run:"}, "a PostgreSQL service does not accept the key 'run'"),

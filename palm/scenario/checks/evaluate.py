@@ -61,7 +61,7 @@ from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import CodeRef
-from palm.scenario.user_code import function_of
+from palm.scenario.user_code import check_or_program_of
 from palm.sim.history import History, Interval, ProgramEnd
 from palm.sim.user_code.server_files import services_reachable
 from palm.sim.user_code.user_files import describe_error
@@ -81,10 +81,14 @@ _PLAIN_CHECKERS: Mapping[type[Check], Callable[..., CheckResult]] = {
 """The functions that take a history, and the fields of their check as keyword arguments."""
 
 
-def evaluate_checks(scenario: Scenario, history: History) -> list[CheckResult]:
+Load = Callable[[CodeRef], Callable[..., object]]
+
+
+def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_program_of) -> list[CheckResult]:
     """Evaluate the checks in a scenario's `expect` block against the events of a run, and return their results.
 
-    A check that no message was lost always runs, even if the scenario does not ask for it.
+    A check that no message was lost always runs, even if the scenario does not ask for it. `load` returns the
+    function of a custom check.
     """
     expect = scenario.expect
     requested = [*expect.always, *expect.eventually, *expect.finally_]
@@ -95,7 +99,7 @@ def evaluate_checks(scenario: Scenario, history: History) -> list[CheckResult]:
     results = [
         replace(
             _combine_clients(
-                [run_check(conserved, history, sizes, jobs) for conserved in _for_each_client(check, jobs)]
+                [run_check(conserved, history, sizes, jobs, load) for conserved in _for_each_client(check, jobs)]
             ),
             subject=_subject_of(check),
         )
@@ -185,18 +189,24 @@ def worst_verdict(results: Iterable[CheckResult]) -> Verdict:
     return max((result.verdict for result in results), key=lambda verdict: verdict.severity, default=Verdict.HOLDS)
 
 
-def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock]) -> CheckResult:
+def run_check(
+    check: Check,
+    history: History,
+    sizes: Mapping[str, int],
+    jobs: Mapping[str, JobBlock],
+    load: Load = check_or_program_of,
+) -> CheckResult:
     """Evaluate one check against the recorded events of a run.
 
     The argument `sizes` maps each server to its number of instances. If a job is run by several clients, the check must
     refer to just one of them, as in `main[0]`.
     """
     name = next(name for name, check_type in CHECKS.items() if isinstance(check, check_type))
-    return replace(_call_checker(check, history, sizes, jobs), check=name)
+    return replace(_call_checker(check, history, sizes, jobs, load), check=name)
 
 
 def _call_checker(
-    check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock]
+    check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock], load: Load
 ) -> CheckResult:
     match check:
         case Conserved(job=None):
@@ -221,7 +231,7 @@ def _call_checker(
             assert deadline is not None, "the references were checked"
             return deadline_honest(history, job=job, deadline_ns=deadline, grace_ns=grace)
         case Custom(run=function):
-            return _run_custom_check(function, history)
+            return _run_custom_check(function, history, load)
     settings = {field.name: getattr(check, field.name) for field in fields(check)}
     return _PLAIN_CHECKERS[type(check)](history, **settings)
 
@@ -237,10 +247,10 @@ def _message_keys(job: JobBlock, instance_name: str, seed: int) -> list[bytes]:
     return [(payload.split(maxsplit=1) or [b""])[0] for payload in payloads(job.messages, seed, instance_name)]
 
 
-def _run_custom_check(function: CodeRef, history: History) -> CheckResult:
+def _run_custom_check(function: CodeRef, history: History, load: Load) -> CheckResult:
     try:
         with services_reachable(history.seed):
-            problem = function_of(function)(history)
+            problem = load(function)(history)
     except AssertionError as error:
         problem = describe_error(error, function.file)
     except Exception as error:  # a custom check may raise anything

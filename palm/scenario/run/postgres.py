@@ -11,9 +11,10 @@ from unittest import SkipTest
 
 from palm.errors import ScenarioError
 from palm.scenario.postgres_urls import replace_urls
+from palm.scenario.service_addresses import fill_placeholders
+from palm.scenario.services import ServiceBlock
 from palm.scenario.sources import CodeRef
 from palm.scenario.user_code import function_of
-from palm.sim.services.postgres.addresses import Destination
 from palm.sim.services.postgres.server import REQUIREMENT, shared_server
 from palm.sim.services.services import Services
 from palm.sim.user_code.environment import thread
@@ -22,14 +23,16 @@ from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.sim.user_code.user_files import describe_error
 
 
-def start_postgres(services: Services, declared: Destination, setup: CodeRef | None, env: Mapping[str, str]) -> str:
+def start_postgres(services: Services, name: str, block: ServiceBlock, env: Mapping[str, str]) -> str:
     """Provide the database, put its URL into the environment variables that `env` has set, and return that URL."""
+    declared, setup = block.database, block.setup
+    assert declared is not None, "the block declares PostgreSQL"
     try:
         url = shared_server().url
     except SkipTest:
         raise ScenarioError(f"this service needs {REQUIREMENT}") from None
-    for name in env:
-        os.environ[name] = replace_urls(os.environ[name], declared, url)
+    for variable in env:
+        os.environ[variable] = fill_placeholders(replace_urls(os.environ[variable], declared, url), name, block, url)
     if setup is None:
         return services.add_postgres(None, declared)
     return services.add_postgres(_Setup(setup, setup.file.read_bytes(), dict(env)), declared)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm import errors
 from palm.client.client import Client
 from palm.scenario.programs import ProgramBlock
-from palm.scenario.user_code import function_of
+from palm.scenario.user_code import check_or_program_of
 from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
@@ -21,7 +21,7 @@ class ProgramLoad:
         self.client = SimWorld(cluster, block.id, block.host)
         self.has_ended = False
         self._kernel = cluster.world.kernel
-        self._main = function_of(block.run)
+        self._main = check_or_program_of(block.run)
         self._starts = 0
         self._error = ""
         self.client.on_kill.append(self._restart)

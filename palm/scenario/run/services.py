@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from email.message import EmailMessage
 from functools import partial
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
@@ -17,7 +18,8 @@ from palm.scenario.model import Scenario
 from palm.scenario.modules import unload
 from palm.scenario.primitives import ActionResult, count_from_now
 from palm.scenario.run.postgres import start_postgres
-from palm.scenario.user_code import function_of
+from palm.scenario.service_addresses import fill_placeholders
+from palm.scenario.user_code import fake_of
 from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
@@ -51,27 +53,39 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
         time.tzset()
 
 
-def start_services(scenario: Scenario, world: World) -> None:
-    """Start the scenario's simulated services. Raises ScenarioError if one of them cannot start."""
+def start_services(scenario: Scenario, world: World) -> dict[str, list[EmailMessage]]:
+    """Start the scenario's simulated services, and return the lists to which its mail services add their messages.
+
+    Raises ScenarioError if one of them cannot start.
+    """
+    mail: dict[str, list[EmailMessage]] = {}
     if not scenario.world.services:
-        return
+        return mail
+    for name, block in scenario.world.services.items():
+        if block.database is None:
+            for variable in scenario.world.env:
+                os.environ[variable] = fill_placeholders(os.environ[variable], name, block, block.url)
     services = Services(world)
     # The database is first, because the file of a web application may read its URL from the environment.
     for name, block in sorted(scenario.world.services.items(), key=lambda entry: entry[1].database is None):
         try:
             if block.database is not None:
-                url = start_postgres(services, block.database, block.setup, scenario.world.env)
+                url = start_postgres(services, name, block, scenario.world.env)
                 unload(scenario.modules)  # only the first run calls `setup`, and must equal the later ones
                 service = find_service(world.kernel, url)
                 service.aliases = {block.url}  # not "postgres", which another service may have as its name
+            elif block.kind == "mail":
+                mail[name] = services.add_smtp(block.url)
+                service = find_service(world.kernel, block.url)
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                service = services.add_http(block.url, function_of(block.run))
+                service = services.add_http(block.url, fake_of(block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
             raise ScenarioError(f"{position}: {error}") from error
         service.aliases.add(name)
+    return mail
 
 
 def fail_service(cluster: Cluster, fault: ServiceFault) -> ActionResult:

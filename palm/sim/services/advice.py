@@ -67,6 +67,8 @@ def _advice_for_test(kind: str, host: str, port: int) -> str:
 def _advice_for_scenario(kind: str, host: str, port: int) -> str:
     if kind == "redis":
         entry = f'cache: {{url: "redis://{host}:{port}"}}'
+    elif kind == "smtp":
+        entry = f'mail: {{url: "smtp://{host}:{port}"}}'
     elif kind == "http":
         entry = f'api: {{url: "{_http_url(host, port)}", run: "fake.py:app"}}'
     else:

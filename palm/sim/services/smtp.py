@@ -44,6 +44,13 @@ def restore_django_backend() -> Callable[[], object]:
     return partial(setattr, utils.settings, name, current)
 
 
+def parse_mail(content: bytes, recipients: list[str]) -> EmailMessage:
+    """Return a received message as tests see it. The header `X-RcptTo` lists all recipients, including Bcc."""
+    message = message_from_bytes(content.replace(b"\r\n", b"\n"), policy=policy.default)
+    message["X-RcptTo"] = ", ".join(recipients)
+    return message
+
+
 class SmtpSession:
     """Parses the commands of one connection. Implements `palm.sim.services.service.Session`.
 
@@ -81,12 +88,9 @@ class SmtpSession:
 
     def _message(self, text: bytes) -> ServiceRequest:
         self._is_in_data = False
-        content = re.sub(rb"(?m)^\.", b"", text.removesuffix(b".\r\n")).replace(b"\r\n", b"\n")
-        message = message_from_bytes(content, policy=policy.default)
-        message["X-RcptTo"] = recipients = ", ".join(self._recipients)
-        return ServiceRequest(
-            f"mail to {recipients}: {message['Subject'] or ''}", True, partial(self._deliver, message)
-        )
+        message = parse_mail(re.sub(rb"(?m)^\.", b"", text.removesuffix(b".\r\n")), self._recipients)
+        description = f"mail to {', '.join(self._recipients)}: {message['Subject'] or ''}"
+        return ServiceRequest(description, True, partial(self._deliver, message))
 
     def _deliver(self, message: EmailMessage) -> None:
         self._outbox.append(message)
