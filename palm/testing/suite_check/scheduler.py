@@ -18,6 +18,7 @@ from palm.sim.services.postgres import server as postgres
 from palm.testing.suite_check.child import Child
 from palm.testing.suite_check.databases.postgres import PostgresCopy
 from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.last_seat import LastSeats, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.recording.clients import Clients
 from palm.testing.suite_check.recording.drivers import Drivers
@@ -32,6 +33,8 @@ MAX_KINDS = 8
 """How many kinds of request are checked for one endpoint."""
 MAX_PAIRS = 3
 """How many different requests before it an endpoint is overlapped with."""
+MAX_REFUSALS = 8
+"""How many of one test's refused requests to an endpoint are overlapped with the accepted one before them."""
 MAX_ATTEMPTS = 3
 """How many requests of one kind a process tries, if they cannot be replayed. Another test may have simpler mocks."""
 MAX_EARLY_FORKS = 5
@@ -60,11 +63,13 @@ class _Pending:
     Attributes:
         claim: The group and the name under which the ledger has it.
         children: Snapshots from after the request and, if there is a second, from before it.
+        database: The database for the first snapshot, if it is not simply the first request's.
     """
 
     requests: list[Request]
     claim: tuple[str, str]
     children: list[Child[Checked]]
+    database: DatabaseCopy | None = None
 
 
 class Scheduler:
@@ -78,6 +83,7 @@ class Scheduler:
         Hooks(Clients(self._recorder).hooks | self._drivers.hooks)
         self._test = ""
         self._previous: Request | None = None
+        self._last_seats = LastSeats()
         self._early_child: Child[Checked] | None = None
         self._early_forks_left: dict[str, int] = {}
         self._pending: list[_Pending] = []
@@ -94,6 +100,7 @@ class Scheduler:
 
     def begin_test(self, name: str) -> None:
         self._test, self._previous = name, None
+        self._last_seats = LastSeats()
 
     def end_test(self) -> None:
         """Run the replays that the test has given rise to."""
@@ -120,6 +127,7 @@ class Scheduler:
     # -- during a test ------------------------------------------------------------------------------------------------
 
     def _on_request_begin(self, request: Request) -> None:
+        self._last_seats.prepare(request)
         # A request can use up what its replay needs, such as a nonce in memory or the values of a mock. A snapshot from
         # before it has that, but is only the second choice: its caches are cold.
         forks_left = self._early_forks_left.get(request.shape, 0 if request.has_safe_method else MAX_EARLY_FORKS)
@@ -133,13 +141,18 @@ class Scheduler:
             request.problem = request.problem or "it failed in the test"
         if request.writes and not request.copies:  # SQLite discards a timeout or Ctrl-C that arrives in its callback
             request.problem = request.problem or "copying its database was interrupted"
+        if (winner := self._last_seats.winner_before(request)) is not None:
+            with self._recorder.guarded(request):
+                self._plan_last_seat(winner, request)
         if request.writes and not request.problem:
             with self._recorder.guarded(request):
                 replay = self._plan_single(request)
                 if replay is not None and early_child is not None:
                     replay.children.append(early_child)
                     early_child = None
-                self._plan_pair(request)
+                if self._previous is not winner:
+                    self._plan_pair(request)
+                self._last_seats.add(request)
                 self._previous = request
         if early_child is not None:
             early_child.close()
@@ -181,6 +194,18 @@ class Scheduler:
                 reason = BUDGET_SPENT if is_spent else f"an endpoint has at most {MAX_PAIRS} pairs"
                 self._unchecked.append(Result(self._test, [previous.endpoint, request.endpoint], reason=reason))
 
+    def _plan_last_seat(self, winner: Request, loser: Request) -> None:
+        pair, claim = [winner, loser], (f"refused {loser.endpoint_key}", self._test)
+        if self._spent_share >= 1:
+            self._unchecked.append(self._result_for(pair, reason=BUDGET_SPENT))
+        elif sum(replay.claim == claim for replay in self._pending) >= MAX_REFUSALS:
+            self._unchecked.append(self._result_for(pair, reason=f"a test has at most {MAX_REFUSALS} such pairs"))
+        else:
+            replay = self._add_pending(pair, claim)
+            replay.database = with_losers_rows(winner, loser)
+            if replay.database is not None:  # a row that the test has added may be one that stops the winner
+                replay.children.append(self._fork(pair))
+
     def _add_pending(self, requests: list[Request], claim: tuple[str, str]) -> _Pending:
         replay = _Pending(requests, claim, [self._fork(requests)])
         self._pending.append(replay)
@@ -193,7 +218,7 @@ class Scheduler:
 
     def _result_for(self, requests: list[Request], reason: str = "") -> Result:
         last, endpoints = requests[-1], [request.endpoint for request in requests]
-        has_written = bool(last.writes or last.problem)
+        has_written = bool(requests[0].writes or last.problem)
         return Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason)
 
     # -- in a child ---------------------------------------------------------------------------------------------------
@@ -230,7 +255,7 @@ class Scheduler:
         server = _postgres_server() if isinstance(first.copies[0], PostgresCopy) else None
         job = _Job(last.status, last.route, last.body, last.writes, first.copies[0], server)
         late_child, *early_children = replay.children
-        late_job = job
+        late_job = job._replace(database=replay.database or job.database)
         if len(first.copies) > 1 and first is last:
             # The row that a middleware creates on first use would otherwise hide the view's own races.
             late_job = job._replace(database=first.copies[1], writes=last.writes[1:])

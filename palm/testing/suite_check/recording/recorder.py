@@ -123,7 +123,7 @@ class Recorder:
         if request.writes and (ending := _ENDING.match(sql)):
             request.endings.add(ending[1].upper())
         if (write := write_in(sql)) is None:
-            return None
+            return _awaiting_copy(request, database) if _USES_TABLE.search(sql) else None
         is_first = not request.writes
         request.writes.append(write)
         if is_first:
@@ -170,3 +170,10 @@ class Recorder:
             request.problem = str(error)
         except Exception as error:  # the test must keep its result, whatever has gone wrong
             request.problem = f"recording it failed: {type(error).__name__}: {str(error).partition(chr(10))[0]:.200}"
+
+
+def _awaiting_copy(request: Request, database: Hashable) -> Request | None:
+    start = request.start
+    if start is None or start.copies or start.problem or request.writes:
+        return None
+    return start if start.database == database else None

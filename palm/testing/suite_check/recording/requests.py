@@ -66,6 +66,7 @@ class Request:
         database: A value that identifies the database of the writes.
         postgres_names: The names of the PostgreSQL databases that it has used.
         copies: The database before the first write. If a middleware made that write, a copy from after it follows.
+        start: If the database is also wanted before the first read, a duplicate of the request to receive that copy.
         problem: Why the request cannot be replayed, or "".
     """
 
@@ -89,6 +90,7 @@ class Request:
     is_client_known: bool = True
     tests_writes: set[Write] = field(default_factory=set)
     endings: set[str] = field(default_factory=set)
+    start: Request | None = None
 
     @property
     def shape(self) -> str:

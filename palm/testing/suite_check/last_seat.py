@@ -1,0 +1,52 @@
+"""Recognizes a refused request that follows an accepted one, which may have taken the last of something.
+
+A test books a seat for Ann, and sees Bob refused. Bob writes nothing, but might have if he had come at the same time.
+Whether he would depends on the test's rows, so such a pair is never left out because another test had a similar one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.recording.requests import Request
+
+
+class LastSeats:
+    """Remembers the latest accepted write to each endpoint in one test."""
+
+    def __init__(self) -> None:
+        self._winners: dict[str, Request] = {}
+
+    def add(self, request: Request) -> None:
+        if not request.is_refused:
+            self._winners[request.endpoint_key] = request
+
+    def prepare(self, request: Request) -> None:
+        """Ask for a copy of the database if a request may turn out to be a loser. Its endpoint is not known yet."""
+        for winner in self._winners.values():
+            if _outline(winner) == _outline(request):
+                request.start = replace(request, copies=[], database=winner.database)
+
+    def winner_before(self, request: Request) -> Request | None:
+        # A form or a GraphQL mutation is refused with a 200 or a redirect.
+        is_idle = not request.writes and not request.has_safe_method
+        if request.problem or request.status == 500 or not (request.is_refused or is_idle):
+            return None
+        winner = self._winners.get(request.endpoint_key)
+        if winner is None or winner.is_asgi != request.is_asgi:
+            return None
+        return winner if request.database in (None, winner.database) else None
+
+
+def with_losers_rows(winner: Request, loser: Request) -> DatabaseCopy | None:
+    """Return the database from before the winner, with the rows that the test has added since, such as Bob's login."""
+    later = loser.copies or (loser.start and loser.start.copies)
+    if not later:
+        return None
+    own_tables = {write.table for write in winner.writes if write.verb not in ("UPDATE", "DELETE")}
+    return winner.copies[0].with_new_rows(later[0], own_tables)
+
+
+def _outline(request: Request) -> tuple[str, int]:
+    return request.method, request.path.count("/")

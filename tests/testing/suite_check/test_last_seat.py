@@ -1,0 +1,79 @@
+"""A write is overlapped with the refused request that follows it, although that one wrote nothing."""
+
+from tests.testing.suite_check.projects import check
+
+CLUB = """
+import {driver}
+from contextlib import closing
+
+from flask import Flask
+
+app = Flask(__name__)
+
+def run(sql):
+    with closing({driver}.connect({address!r})) as db:
+        cursor = db.execute(sql)
+        rows = cursor.description and cursor.fetchall()
+        db.commit()
+    return rows
+
+def book(person, refusal):
+    if not run(f"SELECT 1 FROM logins WHERE person = '{{person}}'"):
+        return "", 403
+    if run(f"SELECT 1 FROM seats WHERE person != '{{person}}'"):
+        return "", refusal
+    run(f"INSERT INTO seats VALUES ('{{person}}') ON CONFLICT DO NOTHING")
+    return "", 201
+
+@app.post("/api/<person>")
+def api(person):
+    return book(person, 403)
+
+@app.post("/form/<person>")
+def form(person):
+    return book(person, 302)
+
+@app.post("/safe/<person>")
+def safe(person):
+    if run("SELECT 1 FROM seats") or not run("INSERT INTO seats VALUES ('taken') ON CONFLICT DO NOTHING RETURNING 1"):
+        return "", 409
+    return "", 201
+"""
+ON_SQLITE = CLUB.format(driver="sqlite3", address="club.db")
+
+TESTS = """
+import pytest
+from club import app, run
+
+@pytest.fixture(autouse=True)
+def tables():
+    for table in ("logins", "seats"):
+        run(f"DROP TABLE IF EXISTS {table}")
+        run(f"CREATE TABLE {table} (person TEXT PRIMARY KEY)")
+
+def post(view, person):
+    run("DELETE FROM logins")
+    run(f"INSERT INTO logins VALUES ('{person}')")
+    return app.test_client().post(f"/{view}/{person}").status_code
+
+def test_stranger():
+    assert (post("api", "ann"), app.test_client().post("/api/bob").status_code) == (201, 403)
+
+@pytest.mark.parametrize("view, refusal", [("api", 403), ("form", 302), ("safe", 409)])
+def test_full(view, refusal):
+    assert (post(view, "ann"), post(view, "bob")) == (201, refusal)
+"""
+
+
+def test_last_seat_is_found_after_a_test_with_another_refusal_and_with_a_login_between(tmp_path):
+    checked = check(tmp_path, "-k 'stranger or api'", club=ON_SQLITE, test_club=TESTS)
+    assert checked.titles == ["error: race in POST /api/<person> and POST /api/<person>"], checked
+    assert "(sent by test_club.py::test_full[api-403])" in checked.text
+    assert checked.status == 1
+
+
+def test_refusal_by_a_redirect_counts_and_a_correct_view_passes_on_postgres(tmp_path, postgres_url):
+    club = CLUB.format(driver="psycopg", address=postgres_url)
+    checked = check(tmp_path, "-k 'form or safe'", club=club, test_club=TESTS)
+    assert checked.titles == ["error: race in POST /form/<person> and POST /form/<person>"], checked
+    assert "/safe" not in checked.output
