@@ -22,7 +22,6 @@ from palm.process.program import Program
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.checker import django_project
 from palm.testing.checker.connections import SetupConnections
-from palm.testing.checker.drivers import patch_drivers
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.subject import Setup, Subject
 from palm.testing.empty_directory import empty_directory_hint
@@ -36,7 +35,7 @@ def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subj
     """
     if program.command:
         raise BadRequest("only servers in Python can be checked")
-    patch_drivers(guard)
+    guard.patch_drivers()
     file = program.file and os.path.join(program.folder, program.file)
     # As with `python`, only the script's own folder comes before PYTHONPATH and the installed packages.
     module = _tasks_module(program)

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Callable
 from email import message_from_bytes, policy
 from email.message import EmailMessage
 from functools import partial
-from typing import Any
 
 from palm.sim.services.service import Client, ServiceRequest
 
-_IN_MEMORY = "django.core.mail.backends.locmem.EmailBackend"
 _REPLIES = {
     b"EHLO": b"250-mail\r\n250-STARTTLS\r\n250-AUTH PLAIN\r\n250-8BITMIME\r\n250 SMTPUTF8",
     b"STARTTLS": b"220 ready",
@@ -21,27 +17,6 @@ _REPLIES = {
     b"QUIT": b"221 bye",
     **dict.fromkeys((b"HELO", b"MAIL", b"RCPT", b"RSET", b"NOOP"), b"250 OK"),
 }
-
-
-def restore_django_backend() -> Callable[[], object]:
-    """Undo the replacement of `MAILERS` or `EMAIL_BACKEND` by Django's test runners, unless the test has replaced them
-    again. Returns a function that redoes it.
-    """
-    utils: Any = sys.modules.get("django.test.utils")
-    saved: Any = utils and getattr(utils._TestState, "saved_data", None)
-    name = "MAILERS" if hasattr(saved, "mailers") else "EMAIL_BACKEND"
-    if not hasattr(saved, name.lower()):
-        return lambda: None
-    current, original = getattr(utils.settings, name), getattr(saved, name.lower())
-    if name == "MAILERS":
-        restored = {
-            alias: original.get(alias, mailer) if mailer == {"BACKEND": _IN_MEMORY} else mailer
-            for alias, mailer in current.items()
-        }
-    else:
-        restored = original if current == _IN_MEMORY else current
-    setattr(utils.settings, name, restored)
-    return partial(setattr, utils.settings, name, current)
 
 
 def parse_mail(content: bytes, recipients: list[str]) -> EmailMessage:

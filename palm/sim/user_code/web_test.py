@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from palm.sim.user_code.system.column_defaults import simulated_column_defaults
+from palm.sim.libraries.sqlalchemy.column_defaults import simulated_column_defaults
 
 _depth = 0
 

@@ -6,6 +6,7 @@ import sys
 from contextlib import suppress
 from typing import Any
 
+from palm.sim.libraries.django.project import close_django_connections
 from palm.sim.user_code.patching.references import instances_of
 
 _CLOSERS = (
@@ -30,11 +31,6 @@ class SetupConnections:
         for close in self._closers:
             with suppress(Exception):  # it has no database yet, or its server is gone
                 close()
-
-
-def close_django_connections() -> None:
-    with suppress(Exception):  # Django is not in use, or has no settings yet
-        sys.modules["django.db"].connections.close_all()
 
 
 def _is_in_memory(pool: Any) -> bool:

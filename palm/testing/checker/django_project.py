@@ -20,9 +20,9 @@ import msgspec
 from palm.errors import BadRequest
 from palm.journal import sqlite as sqlite_journal
 from palm.runtime.user_code.declarations.rpc import rpc
+from palm.sim.libraries.django.project import close_django_connections
 from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.user_files import describe_error
-from palm.testing.checker.connections import close_django_connections
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.state import sqlite_files
 from palm.testing.checker.subject import Setup

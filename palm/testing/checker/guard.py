@@ -11,7 +11,7 @@ import os
 import sqlite3
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from importlib.machinery import SourceFileLoader
@@ -24,10 +24,13 @@ from urllib.parse import quote, urlsplit
 
 from hypothesis.configuration import set_hypothesis_home_dir
 
+from palm.sim.libraries import native, psycopg, psycopg2
 from palm.sim.services.postgres import backend, server
 from palm.sim.services.postgres.start import served_addresses
+from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import reads, sqlite
+from palm.sim.user_code.patching.imports import when_imported
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file, short_name
 from palm.testing.checker import run_files
@@ -72,6 +75,30 @@ class Guard:
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self.refuse("start a process")
         sys.addaudithook(self._on_event)
+
+    def patch_drivers(self) -> None:
+        """Redirect or refuse the libraries that have no audit events, each as soon as it is imported."""
+
+        def refuse_client(name: str) -> NoReturn:
+            self.refuse(f"call {name}, which is not simulated: replace it in the set-up function")
+
+        def refuse_libpq(*args: object) -> NoReturn:
+            self.refuse("connect with psycopg's `PGconn`: call `psycopg.connect`")
+
+        def on_write(path: str, is_remote: bool) -> None:
+            if is_remote:
+                self.refuse(f"write to {path} on another file system: use a relative path")
+            self.check_path(path)
+
+        def redirect(wanted: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
+            return self.postgres_url(), {"options": wanted.get("options"), "hostaddr": LOOPBACK}
+
+        hooks = dict.fromkeys(native.CLIENTS, partial(native.refuse_clients, refuse_client, sandbox.set_permanently))
+        hooks |= dict.fromkeys(native.WRITERS, partial(native.watch_writers, on_write, sandbox.set_permanently))
+        hooks["psycopg"] = partial(psycopg.redirect_connections, redirect, setattr)
+        hooks["psycopg.pq"] = partial(psycopg.redirect_libpq, redirect, refuse_libpq, sandbox.set_permanently)
+        hooks["psycopg2"] = partial(psycopg2.redirect_all, redirect, sandbox.set_permanently)
+        when_imported(hooks)
 
     @contextmanager
     def serving(self, sim: Simulation) -> Iterator[None]:

@@ -38,7 +38,7 @@ class LibraryState:
     def watching(self) -> Iterator[None]:
         """Make the effects of the imports in the `with` block permanent, because a module is imported only once."""
         self._add_new_modules()
-        finder = Imports(_OutsideStandardLibrary(), self._import, lambda load: load(), lambda name, load: load())
+        finder = Imports(_OutsideStandardLibrary(), self._import)
         sys.meta_path.insert(0, finder)
         try:
             yield

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator
 from types import FunctionType, ModuleType
 from typing import Any
 
+from palm.sim.libraries.orm_models import belongs_to_orm, is_model
 from palm.sim.user_code.processes.forking import is_application, is_cache
 from palm.sim.user_code.processes.mutable_parts import Part, Snapshot, is_opaque, library_globals, parts_of
-from palm.sim.user_code.processes.orm_models import belongs_to_orm, is_model
 from palm.sim.user_code.processes.process_globals import MAX_LIBRARY_PARTS, ProcessGlobals
 from palm.sim.user_code.user_files import package_of
 from palm.testing.explorer.module_source import imports, source_of

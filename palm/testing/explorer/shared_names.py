@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import NamedTuple
 
+from palm.sim.libraries.orm_models import is_django_model
 from palm.sim.user_code.processes.forking import is_application
-from palm.sim.user_code.processes.orm_models import is_django_model
 from palm.testing.explorer.module_source import (
     Uses,
     imports,

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from palm.errors import HarnessError
 from palm.sim.services.postgres import server as postgres
+from palm.sim.user_code.patching.imports import when_imported
 from palm.testing.suite_check.child import Child
 from palm.testing.suite_check.databases.postgres import PostgresCopy
 from palm.testing.suite_check.databases.rows import DatabaseCopy
@@ -22,7 +23,6 @@ from palm.testing.suite_check.last_seat import LastSeats, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.recording.clients import Clients
 from palm.testing.suite_check.recording.drivers import Drivers
-from palm.testing.suite_check.recording.hooks import Hooks
 from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request, Write
 from palm.testing.suite_check.replay import simulation
@@ -80,7 +80,7 @@ class Scheduler:
         self._recorder = Recorder(self._on_request_begin, self._on_request_end)
         self._recorder.is_on = False
         self._drivers = Drivers(self._recorder)
-        Hooks(Clients(self._recorder).hooks | self._drivers.hooks)
+        when_imported(Clients(self._recorder).hooks | self._drivers.hooks, ignored=(AttributeError,))
         self._test = ""
         self._previous: Request | None = None
         self._last_seats = LastSeats()

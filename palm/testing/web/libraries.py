@@ -20,6 +20,7 @@ from palm.messaging.steps import Steps
 from palm.server.traced_calls import trace_calls
 from palm.sim.cluster import Cluster
 from palm.sim.host import Host
+from palm.sim.libraries.sqlalchemy.engines import engine_class, with_own_pool
 from palm.sim.portal import SimWorld
 from palm.sim.timeline.functions import error_types_of
 from palm.sim.timeline.model import Timeline
@@ -30,7 +31,6 @@ from palm.sim.user_code.environment import current_environment, outside_user_cod
 from palm.sim.user_code.executor import UserEnvironment
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
 from palm.sim.user_code.patching.patches import Patches
-from palm.sim.user_code.processes.forking import engine_class, has_own_pool
 
 _CLIENT_ATTRIBUTES = (
     (ClientConnection, "_palm_core"),
@@ -49,15 +49,13 @@ class Libraries:
         self._timeline = timeline
         self._clients: dict[tuple[Host, int], tuple[ClientConnection, ClientConnection]] = {}
         """For each process and id of an application's client, that client and the simulated one that replaces it."""
-        self._pools: dict[tuple[Host, object], Any] = {}
         patches = Patches()
         cluster.world.stacks.at_close(patches.restore)
         patches.wrap(ClientConnection, "__init__", _outside_web_process)
         for kind, name in _CLIENT_ATTRIBUTES:
             patches.set(kind, name, _ClientAttribute(name, vars(kind).get(name), self._simulated_client))
         patches.wrap(asyncio, "run", self._with_thread_loops)
-        if (engine := engine_class()) is not None:
-            patches.wrap(engine, "raw_connection", self._with_own_pool)
+        patches.wrap(engine_class(), "raw_connection", partial(with_own_pool, self._web_host))
 
     def trace_tasks(self, loop: SimEventLoop) -> None:
         """Record the awaits of the tasks that a request starts, because frameworks run handlers in such tasks."""
@@ -106,20 +104,6 @@ class Libraries:
             if execution is not None and not execution.outcome:
                 execution.error_types += error_types_of(error)
             raise
-
-    # -- SQLAlchemy's pools -------------------------------------------------------------------------------------------
-
-    def _with_own_pool(self, real: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        def raw_connection(engine: Any) -> Any:
-            host = self._web_host()
-            if host is None or not has_own_pool(engine):
-                return real(engine)
-            key = host, engine.pool
-            if key not in self._pools:
-                self._pools[key] = engine.pool.recreate()
-            return self._pools[key].connect()
-
-        return raw_connection
 
     # -- asyncio.run, with which Flask and Django call async views ----------------------------------------------------
 

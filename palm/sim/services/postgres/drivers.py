@@ -1,4 +1,4 @@
-"""Replaces the functions in which psycopg 3 and psycopg2 wait for their sockets.
+"""Makes psycopg 3 and psycopg2 wait for their sockets in simulated time.
 
 Drivers that use Python's sockets, such as asyncpg and pg8000, need nothing here.
 """
@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Generator
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from select import POLLIN, POLLOUT
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries import psycopg, psycopg2
 from palm.sim.services.postgres.bridge import Bridge, Bridges, poll_descriptor
 from palm.sim.services.service import Service
-from palm.sim.user_code.concurrency.orphans import silence_psycopg_finalizer
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.patching.patches import Patches
@@ -29,7 +28,6 @@ MAX_TEST_WAIT_S = 600.0
 Steps = Generator[Any, Any, Any]
 """One of psycopg's I/O generators. It yields the events that it needs, with the descriptor while it is connecting."""
 
-_POLL_S = 0.1  # psycopg's own interval, which versions before 3.2 do not pass
 _READ, _WRITE = 1, 2  # psycopg's flags
 
 
@@ -43,37 +41,9 @@ class Drivers:
         lifted.add(POSTGRES)
         patches.undo.append(partial(lifted.discard, POSTGRES))
         with suppress(ImportError):
-            from psycopg import BaseConnection, __version__, errors, waiting
-
-            silence_psycopg_finalizer(BaseConnection)
-            self._timeout_error = getattr(errors, "_WaitTimeout", TimeoutError)
-            patches.set(waiting, "wait", self._run)
-            patches.set(waiting, "wait_async", self._run_async)
-            patches.set(waiting, "wait_conn", self._connect)
-            patches.set(waiting, "wait_conn_async", self._connect_async)
-            if __version__.startswith(("3.0.", "3.1.")):
-                # Their `timeout` is only an interval for polling. As a limit, it would fail every wait for a lock.
-                patches.set(waiting, "wait", lambda steps, fileno, timeout=None: self._run(steps, fileno, _POLL_S))
-                patches.set(
-                    waiting, "wait_async", lambda steps, fileno, timeout=None: self._run_async(steps, fileno, _POLL_S)
-                )
-            if hasattr(waiting, "wait_connect_gen"):  # later versions connect in C, unless told otherwise
-                patches.set(waiting, "wait_connect", waiting.wait_connect_gen)
+            self._timeout_error = psycopg.replace_waits(self._run, self._run_async, patches)
         with suppress(ImportError):
-            from palm.sim.services.postgres import psycopg2_locks
-
-            patches.set(import_module("psycopg2"), "_connect", psycopg2_locks.connect)
-            extensions = import_module("psycopg2.extensions")
-            patches.undo.append(partial(extensions.set_wait_callback, extensions.get_wait_callback()))
-            extensions.set_wait_callback(self._run_psycopg2)
-
-    def _connect(self, steps: Steps, interval: float = _POLL_S, timeout: float | None = None) -> Any:
-        with closing(steps):
-            return self._run(steps, None, interval, timeout)
-
-    async def _connect_async(self, steps: Steps, interval: float = _POLL_S, timeout: float | None = None) -> Any:
-        with closing(steps):
-            return await self._run_async(steps, None, interval or _POLL_S, timeout)
+            psycopg2.replace_waits(self._run, patches)
 
     def _run(self, steps: Steps, fileno: int | None, interval: float = 0.0, timeout: float | None = None) -> Any:
         waits, ready = self._waits(steps, fileno, interval, timeout), None
@@ -125,15 +95,6 @@ class Drivers:
                     )
         except StopIteration as stop:
             return stop.value
-
-    def _run_psycopg2(self, connection: Any) -> None:
-        def steps() -> Steps:
-            while flags := connection.poll():  # POLL_READ and POLL_WRITE equal psycopg 3's flags
-                while not (yield (connection.fileno(), flags) if is_connecting else flags):
-                    pass
-
-        is_connecting = connection.status == 0  # STATUS_SETUP
-        self._run(steps(), None if is_connecting else connection.fileno(), interval=1.0)
 
     def _bridge_of(self, descriptor: int, *, is_connecting: bool) -> Bridge | None:
         """Return a socket's bridge. Only the test may use a socket without one.

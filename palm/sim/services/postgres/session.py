@@ -7,12 +7,12 @@ import reprlib
 import struct
 from functools import partial
 
+from palm.sim.libraries.sqlalchemy.engines import watch_sqlalchemy_pools
 from palm.sim.services.postgres import sql
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.wire import Message, pop_message
 from palm.sim.services.service import Client, ServiceRequest
-from palm.sim.user_code.concurrency.orphans import watch_sqlalchemy_pools
 from palm.sim.user_code.effects import Statement
 
 _MAX_SHOWN_CHARACTERS = 300

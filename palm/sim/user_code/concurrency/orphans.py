@@ -9,14 +9,8 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from functools import partial
 from types import FunctionType
 from typing import Any
-
-from greenlet import GreenletExit
-
-from palm.sim.user_code.effects import current_process
 
 CLASSES = {
     "aiohttp.client": ("ClientSession",),
@@ -67,24 +61,6 @@ def _unless_orphaned(real: Callable[[Any], None]) -> Callable[[Any], None]:
     return __del__
 
 
-def silence_psycopg_finalizer(kind: Any) -> None:
-    """Do as `silence_finalizers` does for psycopg's `BaseConnection`, which has no link to its process."""
-    if kind in _silenced:
-        return
-    _silenced.add(kind)
-    initialize, finalize = kind.__init__, kind.__del__
-
-    def __init__(self: Any, *args: Any, **named: Any) -> None:
-        self._palm_process = current_process()
-        initialize(self, *args, **named)
-
-    def __del__(self: Any) -> None:
-        if (process := getattr(self, "_palm_process", None)) is None or process.alive:
-            finalize(self)
-
-    kind.__init__, kind.__del__ = __init__, __del__
-
-
 def remove_from_weak_dictionaries(orphans: Iterable[object]) -> None:
     """Tell the weak dictionaries that have these objects that they are gone.
 
@@ -96,26 +72,3 @@ def remove_from_weak_dictionaries(orphans: Iterable[object]) -> None:
             remove = getattr(reference, "__callback__", None) if isinstance(reference, weakref.ref) else None
             if type(remove) is FunctionType and remove.__module__ == "weakref":  # not a finalizer of somebody's own
                 remove(reference)
-
-
-def watch_sqlalchemy_pools() -> None:
-    """Invalidate the connections that processes have not returned to their pools when the simulation closes.
-
-    Otherwise SQLAlchemy would try to roll them back when it collects them, and log a traceback. Call this function
-    while a connection is being opened, because user code may import SQLAlchemy at any time before that.
-    """
-    pool = getattr(sys.modules.get("sqlalchemy.pool"), "Pool", None)
-    if pool is not None and pool not in _silenced:
-        _silenced.add(pool)
-        sys.modules["sqlalchemy.event"].listen(pool, "connect", _on_connect)
-
-
-def _on_connect(connection: object, entry: Any) -> None:
-    if (process := current_process()) is not None:
-        process.stacks.at_close(partial(_invalidate_if_in_use, weakref.ref(entry)))
-
-
-def _invalidate_if_in_use(reference: Callable[[], Any]) -> None:
-    if getattr(entry := reference(), "in_use", False):
-        with suppress(Exception, GreenletExit):  # the user's own listeners are aborted
-            entry.invalidate()

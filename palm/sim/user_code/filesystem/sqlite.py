@@ -21,6 +21,7 @@ from typing import Any, Literal, Self, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries.sqlite import CONNECT_ARGUMENTS
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
@@ -61,16 +62,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
                 watch_sqlite(connection)
                 use_simulated_clock(connection)
             return connection
-        names = (
-            "timeout",
-            "detect_types",
-            "isolation_level",
-            "check_same_thread",
-            "factory",
-            "cached_statements",
-            "uri",
-        )
-        options = dict(zip(names, args, strict=False), **kwargs)
+        options = dict(zip((*CONNECT_ARGUMENTS, "cached_statements", "uri"), args, strict=False), **kwargs)
         if relocate is not None:
             database = relocate(database, options.get("uri", False))
         path = path_of(database, options.get("uri", False))

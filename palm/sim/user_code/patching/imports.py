@@ -1,60 +1,79 @@
-"""An import hook that patches certain packages when they are imported. The hook is needed because user code may import
-those packages after the sandbox has been installed.
-"""
+"""The import hook of the sandbox and the checks. Importing a library just to patch it could change what tests do."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
 from types import ModuleType
+from typing import Any
 
 from palm.sim.user_code.user_files import is_library, is_user_file, source_matches
 
 Load = Callable[[Callable[[], None]], None]
 LoadNamed = Callable[[str, Callable[[], None]], None]
+Hook = Callable[[Any], None]
+"""A function that patches the module that it receives."""
 _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b", re.MULTILINE)
 
 
+def when_imported(hooks: Mapping[str, Hook], ignored: tuple[type[Exception], ...] = ()) -> None:
+    """Call each hook with its module, at once if that is loaded, and otherwise right after its import."""
+    patched: set[ModuleType] = set()
+
+    def patch(name: str, load: Callable[[], object]) -> None:
+        load()
+        if (module := sys.modules.get(name)) is not None and module not in patched:
+            patched.add(module)
+            with suppress(*ignored):
+                hooks[name](module)
+
+    # A module's warning belongs to its importer, which the tests' filters may name. `warnings` looks for that importer
+    # behind the frames whose file names contain "importlib" and "_bootstrap".
+    for function in (patch, _Within.exec_module):
+        function.__code__ = function.__code__.replace(co_filename="<palm importlib._bootstrap>")
+    sys.meta_path.insert(0, Imports(hooks, patch))
+    for name in hooks:
+        patch(name, lambda: None)
+
+
+@dataclass(eq=False)
 class Imports(MetaPathFinder):
-    """An import hook that lets the sandbox wrap the loading of certain modules.
+    """An import hook that wraps the loading of certain modules.
 
     The modules in `names` are loaded through the `load` callback, C extensions through `load_in_c`, and the user's
-    modules through `load_users`. Each callback receives a function that performs the actual import. This finder asks
-    the finders that follow it in `sys.meta_path`.
+    modules through `load_users`. Each callback receives a function that performs the actual import.
     """
 
-    def __init__(self, names: Container[str], load: LoadNamed, load_in_c: Load, load_users: LoadNamed) -> None:
-        self._load_users = load_users
-        self._names = names
-        self._load = load
-        self._load_in_c = load_in_c
+    names: Container[str]
+    load: LoadNamed
+    load_in_c: Load | None = None
+    load_users: LoadNamed | None = None
 
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        spec = spec_after(self, fullname, path, target)
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in self.names and not (self.load_in_c or self.load_users):
+            return None
+        spec = spec_after(self, name, path, target)
         if spec is not None and spec.loader is not None:
-            if fullname in self._names:
-                spec.loader = _Within(spec.loader, partial(self._load, fullname))
-            elif _is_extension(spec) or _needs_real_dates(spec):
-                spec.loader = _Within(spec.loader, self._load_in_c)
-            elif spec.has_location and is_user_file(spec.origin or "<none>"):
-                spec.loader = _Within(spec.loader, partial(self._load_users, fullname))
+            if name in self.names:
+                spec.loader = _Within(spec.loader, partial(self.load, name))
+            elif self.load_in_c and (_is_extension(spec) or _needs_real_dates(spec)):
+                spec.loader = _Within(spec.loader, self.load_in_c)
+            elif self.load_users and spec.has_location and is_user_file(spec.origin or "<none>"):
+                spec.loader = _Within(spec.loader, partial(self.load_users, name))
         return spec
 
 
-def spec_after(
-    hook: MetaPathFinder, fullname: str, path: Sequence[str] | None, target: ModuleType | None
-) -> ModuleSpec | None:
+def spec_after(hook: Any, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
     """Ask the finders that follow `hook` in `sys.meta_path`."""
-    following = sys.meta_path[sys.meta_path.index(hook) + 1 :]
     # Old copies of six add a finder that has only `find_module`. Python asks it if the hook returns None.
-    others = [finder for finder in following if hasattr(finder, "find_spec")]
-    return next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
+    others = [finder for finder in sys.meta_path[sys.meta_path.index(hook) + 1 :] if hasattr(finder, "find_spec")]
+    return next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
 
 
 def _is_extension(spec: ModuleSpec) -> bool:

@@ -67,10 +67,10 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
 _unfreeze_once = cache(gc.unfreeze)  # `gc.freeze` hides objects from a search of the heap
 
 
-def instances_of(kind: type) -> list[Any]:
-    """Search the whole heap for the instances of a class, which takes some tens of milliseconds."""
+def instances_of(*bases: type) -> list[Any]:
+    """Search the whole heap for the instances of some classes, which takes some tens of milliseconds."""
     _unfreeze_once()
-    kinds = [kind]
+    kinds = list(bases)
     for base in kinds:
         kinds += type.__subclasses__(base)
     objects = gc.get_objects()

@@ -7,7 +7,6 @@ import itertools
 import os
 import queue
 import sqlite3
-import sys
 from collections.abc import Collection, Container, Iterator
 from copy import copy
 from functools import cache, lru_cache, update_wrapper
@@ -207,23 +206,3 @@ def _takes_requests(function: object) -> bool:
         return False
     parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
     return parameters[-3:] == ("scope", "receive", "send") or parameters[-2:] == ("environ", "start_response")
-
-
-def engine_class() -> type | None:
-    """Return SQLAlchemy's `Engine`, if it has been imported."""
-    return getattr(sys.modules.get("sqlalchemy.engine.base"), "Engine", None)
-
-
-def is_peewee_database(value: object) -> bool:
-    return issubclass(type(value), getattr(sys.modules.get("peewee"), "Database", ()))
-
-
-def has_own_pool(engine: Any) -> bool:
-    """Whether each process needs its own pool. A database in memory exists only in its one connection."""
-    return engine.dialect.name != "sqlite" or engine.url.database not in (None, "", ":memory:")
-
-
-def replace_pool(engine: Any) -> None:
-    """Make an engine open its own connections, as SQLAlchemy advises after a fork."""
-    if has_own_pool(engine):
-        engine.pool = engine.pool.recreate()  # `dispose(close=False)` needs SQLAlchemy 1.4.33

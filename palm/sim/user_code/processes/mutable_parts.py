@@ -21,9 +21,9 @@ from operator import is_
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
+from palm.sim.libraries.orm_models import belongs_to_orm
+from palm.sim.libraries.sqlalchemy.orm import is_mapped, mapping_attributes
 from palm.sim.user_code.patching.references import ModuleScan
-from palm.sim.user_code.processes.mapped_classes import is_mapped, mapping_attributes
-from palm.sim.user_code.processes.orm_models import belongs_to_orm
 from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
 
 Contents = tuple[Any, ...]

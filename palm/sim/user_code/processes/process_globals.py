@@ -18,23 +18,17 @@ from random import Random
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.concurrency.unwinding import user_code_allowed
-from palm.sim.user_code.processes.change_detector import ChangeDetector
-from palm.sim.user_code.processes.forking import (
-    Copies,
-    caches_among,
-    engine_class,
-    is_application,
-    is_peewee_database,
-    may_need_copies,
-    replace_pool,
-)
-from palm.sim.user_code.processes.mapped_classes import (
+from palm.sim.libraries.orm_models import belongs_to_orm, is_migration_step, is_model, is_peewee_database
+from palm.sim.libraries.sqlalchemy.engines import engine_class, replace_pool
+from palm.sim.libraries.sqlalchemy.orm import (
     finish_mappings,
     is_empty_registry,
     is_mapped,
     without_empty_registry,
 )
+from palm.sim.user_code.concurrency.unwinding import user_code_allowed
+from palm.sim.user_code.processes.change_detector import ChangeDetector
+from palm.sim.user_code.processes.forking import Copies, caches_among, is_application, may_need_copies
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
     Part,
@@ -45,7 +39,6 @@ from palm.sim.user_code.processes.mutable_parts import (
     namespace,
     parts_of,
 )
-from palm.sim.user_code.processes.orm_models import belongs_to_orm, is_migration_step, is_model
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000

@@ -16,12 +16,12 @@ from operator import is_not
 from types import FunctionType
 from typing import Any
 
+from palm.sim.libraries.sqlalchemy.engines import engine_class
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.references import related_modules
 from palm.sim.user_code.processes.forking import (
     ProcessCache,
     caches_among,
-    engine_class,
     is_application,
     is_application_class,
     is_cache,

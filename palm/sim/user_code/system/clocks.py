@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries.django.project import application_zone
 from palm.sim.user_code.environment import Clock, Environment, thread
 from palm.sim.user_code.patching.patches import Patches, set_environment_variables
 from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file
@@ -59,15 +60,7 @@ def install(patches: Patches) -> None:
         copyreg.dispatch_table[real] = _reduce
     # Naive datetimes get the time zone from the C library, which no wrapper can intercept.
     patches.undo.append(partial(_set_time_zone, os.environ.get("TZ")))
-    _set_time_zone(_application_zone())
-
-
-def _application_zone() -> str:
-    """Return the zone that Django's settings module or `TZ` names, or else UTC. The machine's zone never counts."""
-    settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is not None and settings.configured and settings.SETTINGS_MODULE and settings.TIME_ZONE:
-        return str(settings.TIME_ZONE)  # Django sets `TZ` only once, perhaps during an earlier simulation
-    return os.environ.get("TZ") or "UTC"
+    _set_time_zone(application_zone())
 
 
 def _with_clock(

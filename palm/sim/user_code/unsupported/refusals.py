@@ -121,34 +121,3 @@ REFUSED: tuple[tuple[str, str, str], ...] = (
     ("builtins", "input", INPUT),
 )
 """The standard library functions that user code may not call, as (module, function, error message) tuples."""
-
-REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
-    ("zmq", "Context.socket", SOCKET),
-    ("grpc", "insecure_channel", SOCKET),
-    ("grpc", "secure_channel", SOCKET),
-    ("grpc.aio", "insecure_channel", SOCKET),
-    ("grpc.aio", "secure_channel", SOCKET),
-    # These open their sockets in C, where the sandbox cannot see them.
-    ("psycopg", "connect", POSTGRES),
-    ("psycopg.pq", "PGconn", POSTGRES),
-    ("psycopg2", "connect", POSTGRES),
-    ("psycopg2", "_connect", POSTGRES),
-    ("psycopg2._psycopg", "_connect", POSTGRES),
-    ("MySQLdb", "connect", DATABASE),
-    ("palm.connectors.kafka.connector", "Kafka.open", KAFKA),
-    ("palm.connectors.kafka.connector", "Kafka.run_partitions", KAFKA),
-    ("confluent_kafka", "Producer", KAFKA_CLIENT),
-    ("confluent_kafka", "Consumer", KAFKA_CLIENT),
-    ("confluent_kafka", "SerializingProducer", KAFKA_CLIENT),
-    ("confluent_kafka", "DeserializingConsumer", KAFKA_CLIENT),
-    ("confluent_kafka.admin", "AdminClient.__init__", KAFKA_CLIENT),
-    ("kafka", "KafkaProducer", KAFKA_CLIENT),
-    ("kafka", "KafkaConsumer", KAFKA_CLIENT),
-    ("kafka", "KafkaAdminClient", KAFKA_CLIENT),
-    ("aiokafka", "AIOKafkaProducer", KAFKA_CLIENT),
-    ("aiokafka", "AIOKafkaConsumer", KAFKA_CLIENT),
-)
-"""The functions of optional packages that user code may not call. A function of an optional package is only patched
-once that package has been imported. A class is replaced with a subclass. In the module that defines the class, that
-would make `super(Class, self)` recurse, so name its `__init__` method there.
-"""

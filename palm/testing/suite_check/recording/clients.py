@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import wraps
 from typing import Any
 
-from palm.testing.suite_check.recording.hooks import Hook
+from palm.sim.user_code.patching.imports import Hook
 from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request
 

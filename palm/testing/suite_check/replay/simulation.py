@@ -19,12 +19,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from palm.sim.libraries.django import caches as django_caches
+from palm.sim.libraries.sqlite import RecordedConnection
 from palm.sim.services.postgres.server import PostgresServer, borrow_server
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
 from palm.sim.user_code.filesystem import sqlite as simulated_sqlite
 from palm.sim.user_code.patching.references import instances_of, related_modules
-from palm.sim.user_code.processes import django_caches
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.testing.explorer.exploration import GC_THRESHOLDS
@@ -32,7 +33,7 @@ from palm.testing.explorer.module_state import is_test_module
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.databases.sqlite import SqliteCopy, name_of
-from palm.testing.suite_check.recording.drivers import Drivers, RecordedConnection
+from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.confinement import Parent, deny_attach
 from palm.testing.suite_check.replay.findings import finding_of

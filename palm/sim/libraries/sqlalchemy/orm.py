@@ -1,4 +1,4 @@
-"""Recognizes the plain classes that SQLAlchemy maps, as with `map_imperatively`.
+"""SQLAlchemy's sessions, and the plain classes that it maps, as with `map_imperatively`.
 
 A mapping is spread over its class, its mapper and their registry, and SQLAlchemy finishes it on first use. So processes
 must share either all of these or none. A class that is mapped on import is shared, like one with an ORM's metaclass. If
@@ -12,8 +12,15 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from palm.sim.libraries.wrappers import (
+    Opener,
+)
 from palm.sim.user_code.user_files import package_of
 
+PRIVATE_NAMES = {
+    "sqlalchemy.orm.base:_sa_class_manager": "it marks a mapped class, and reading it configures no mapper",
+    "sqlalchemy.orm.base:_sa_instance_state": "it marks a mapped object, and reading it loads no proxy",
+}
 _SPECIAL_ATTRIBUTES = ("__init__", "__mapper__", "__table__")
 
 
@@ -26,8 +33,8 @@ def mapping_attributes(holder: object) -> dict[str, Any]:
     """Return the attributes that SQLAlchemy has set in a class, if it has mapped it."""
     if not is_mapped(holder):
         return {}
-    attributes = vars(holder).items()
-    return {name: value for name, value in attributes if name in _SPECIAL_ATTRIBUTES or _is_sqlalchemys(value)}
+    own = {name for name, value in vars(holder).items() if package_of(type(value)) == "sqlalchemy"}
+    return {name: value for name, value in vars(holder).items() if name in own or name in _SPECIAL_ATTRIBUTES}
 
 
 def is_empty_registry(value: Any) -> bool:
@@ -52,5 +59,23 @@ def finish_mappings(classes: Iterable[type]) -> None:
             sys.modules["sqlalchemy.orm"].class_mapper(kind, configure=True)
 
 
-def _is_sqlalchemys(value: object) -> bool:
-    return package_of(type(value)) == "sqlalchemy"
+def state_of(value: object) -> Any:
+    return getattr(value, "__dict__", {}).get("_sa_instance_state")
+
+
+def session_opener(old: Any) -> Opener:
+    kind, base = type(old), sys.modules["sqlalchemy.orm.session"].Session
+    options = {name: getattr(old, name) for name in ("autoflush", "expire_on_commit", "info")}
+    options["bind"] = getattr(old.bind, "engine", None)
+    binds = getattr(old, "binds", None) or getattr(old, "_Session__binds", {})  # its name in older versions
+    options["binds"] = {key: bind.engine for key, bind in binds.items()}
+    # Without the test's own changes, such as `session.commit = session.flush` and its listeners.
+    attributes = {name: value for name, value in vars(old).items() if not hasattr(base, name)}
+
+    def open_session() -> Any:
+        session = object.__new__(kind)
+        vars(session).update(attributes)
+        base.__init__(session, **options)
+        return session
+
+    return open_session

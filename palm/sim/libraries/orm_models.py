@@ -9,12 +9,16 @@ from __future__ import annotations
 import sys
 from functools import lru_cache, partialmethod
 
-from palm.sim.user_code.processes.mapped_classes import is_mapped
+from palm.sim.libraries.sqlalchemy.orm import is_mapped
 from palm.sim.user_code.user_files import package_of
 
 
 def is_django_model(value: object) -> bool:
     return issubclass(type(value), getattr(sys.modules.get("django.db.models.base"), "ModelBase", ()))
+
+
+def is_peewee_database(value: object) -> bool:
+    return issubclass(type(value), getattr(sys.modules.get("peewee"), "Database", ()))
 
 
 def is_model(kind: type) -> bool:

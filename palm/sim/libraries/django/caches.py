@@ -10,6 +10,7 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.patches import Patches
 
 MODULE = "django.core.cache.backends.locmem"
+PRIVATE_NAMES = {f"{MODULE}:LocMemCache.{name}": "each process has its own" for name in ("_cache", "_expire_info")}
 
 are_inherited = False
 """Whether a process starts with the entries from before the simulation, as the replay of a test's request needs."""

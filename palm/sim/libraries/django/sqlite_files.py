@@ -16,14 +16,16 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
 import psutil
 
 from palm.errors import BadRequest
+from palm.sim.libraries.django.project import is_configured
 from palm.sim.user_code import web_test
+from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.sim.user_code.patching.patches import Patches
 
+_path_of = partial(path_of, is_uri=True)
 _WRITES = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE, sqlite3.SQLITE_ALTER_TABLE)
 """The actions that change a database. CREATE and DROP are among them, as changes of SQLite's table of schemas."""
 
@@ -36,8 +38,7 @@ _STATX = struct.Struct("=I76xqI164x")
 @contextmanager
 def protected_sqlite_files() -> Iterator[None]:
     """Raise BadRequest if the block tries to change a developer's database, even if it catches the error."""
-    uses_django = "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
-    if not uses_django or not web_test.is_running():  # in other tests, `setup` may fill such a file on purpose
+    if not is_configured() or not web_test.is_running():  # in other tests, `setup` may fill such a file on purpose
         yield
         return
     wrapper = import_module("django.db.backends.sqlite3.base").DatabaseWrapper
@@ -95,11 +96,6 @@ def _is_developers_file(connection: Any) -> bool:
     if path == _path_of(settings.get("TEST", {}).get("NAME") or ""):  # `--reuse-db` keeps it between sessions
         return False
     return _created_at(path) < _tests_began_at()
-
-
-def _path_of(name: object) -> str:
-    text = str(name)
-    return os.path.realpath(unquote(urlsplit(text).path) if text.startswith("file:") else text)
 
 
 def _tests_began_at() -> float:

@@ -13,6 +13,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from palm.sim.libraries.django.project import is_configured
 from palm.sim.services.postgres.addresses import destination_of
 from palm.sim.services.postgres.server import NAME, PostgresServer
 from palm.sim.services.service import LOOPBACK
@@ -20,13 +21,14 @@ from palm.sim.user_code import web_test
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.patches import Patches
 
+PRIVATE_NAMES = {"django.db.backends.postgresql.base:DatabaseWrapper._connection_pools": "each process has its own"}
 _ADDRESS_OPTIONS = ("ssl", "service", "hostaddr", "dbname", "target_session_attrs")
 """The prefixes of libpq's options that would lead to another server, or reject the simulation's."""
 
 
 def redirect_django(server: PostgresServer, patches: Patches) -> None:
     """Replace Django's default PostgreSQL database, and in a web test all others, until `patches` are restored."""
-    if not _is_configured():
+    if not is_configured():
         return
     connections = sys.modules["django.db"].connections
     with suppress(sys.modules["django.core.exceptions"].ImproperlyConfigured):  # it needs psycopg or psycopg2
@@ -50,15 +52,11 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
 
 def merged_databases() -> list[str]:
     """Return the names of the different databases that `redirect_django` would replace with one."""
-    if not web_test.is_running() or not _is_configured():
+    if not web_test.is_running() or not is_configured():
         return []
     databases = sys.modules["django.db"].connections.settings.values()
     names = {str(settings["NAME"]) for settings in databases if "postg" in settings["ENGINE"]}  # or PostGIS
     return sorted(names) if len(names) > 1 else []
-
-
-def _is_configured() -> bool:
-    return "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
 
 
 def _is_postgres(connections: Any, alias: str) -> bool:

@@ -1,0 +1,1 @@
+"""Django's settings, databases, caches and request handlers."""
