@@ -20,6 +20,8 @@ from palm.client.client import Client
 from palm.client.connection import ClientConnection
 from palm.core.message import JobId
 from palm.core.route import RouteText
+from palm.core.store_data.protocol import FUNCTION as STORE_FUNCTION
+from palm.core.store_data.protocol import WRITES
 from palm.errors import ClientKilled, HarnessError, PalmError
 from palm.messaging.jobs.async_results import AsyncJob
 from palm.messaging.jobs.job import Job, runner_of
@@ -34,12 +36,13 @@ from palm.sim.cluster import Cluster
 from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.portal import SimWorld
 from palm.sim.timeline.model import SEND, Timeline, show
-from palm.sim.user_code import effects
+from palm.sim.user_code import direct_writes, effects
 from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.stored_tasks import StoredTask
 from palm.testing.idle_time import IdleTime
 from palm.testing.recorder import RecordedJob, Recording
 from palm.wire.metadata import decode_metadata
+from palm.wire.store import read_request
 
 SETTLE_POLL_S = 0.05
 
@@ -82,6 +85,7 @@ class ClientProcess(SimWorld):
                 job.error = self.killed_error()
 
         self.on_kill.insert(0, reset_client)
+        client._palm_core.call = partial(_note_store_write, client._palm_core.call)
         if client._palm_core.middleware:
             client._palm_core.middleware += (_record_headers,)
         return self
@@ -177,6 +181,16 @@ class ClientProcess(SimWorld):
         return sent
 
 
+def _note_store_write(
+    call: Callable[..., Steps[Any]], wake: Wake, route: RouteText, payload: Any, *others: Any
+) -> Steps[Any]:
+    if isinstance(route, str) and route.endswith(f".{STORE_FUNCTION}"):
+        with suppress(PalmError):  # the store rejects a malformed request itself
+            if read_request(payload).op in WRITES:
+                direct_writes.note()
+    return call(wake, route, payload, *others)
+
+
 def _record_headers(call: ClientCall) -> None:
     """Record the headers that the test's own middleware has given to a call. This is the client's last middleware."""
     if (recorded := _CALL.get()) is not None:
@@ -221,6 +235,7 @@ class _LoggedTaskOperations(TaskOperations):
     """Tells the call log which tasks are the test's own."""
 
     def enqueue(self, prepared: PreparedTasks, wake: Wake) -> Steps[list[str]]:
+        direct_writes.note()  # even if the journal ignores the task as a duplicate
         ids = yield from super().enqueue(prepared, wake)
         if call_log := cast(ClientProcess, self._core.world).sim.timeline.call_log:
             call_log.task_ids.update(ids)

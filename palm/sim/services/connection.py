@@ -12,7 +12,7 @@ from itertools import count
 
 from palm.sim.draws import DrawKey, Uniform
 from palm.sim.services.service import Service, ServiceRequest
-from palm.sim.user_code import effects
+from palm.sim.user_code import direct_writes, effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.user_files import calling_packages
@@ -84,6 +84,10 @@ class Connection:
             service.requests += 1
         elif request.description and not self.kernel.running:
             self.kernel.jump(self.kernel.direct_request_ns)
+            if request.writes and not request.statements:
+                direct_writes.note()
+            for sql, _ in request.statements:
+                direct_writes.note_sql(sql)
         if effect is not None:
             effect.statements, effect.is_in_transaction = request.statements, request.is_in_transaction
             effect.stored = request.stored

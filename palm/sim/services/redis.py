@@ -15,6 +15,7 @@ from fakeredis._socket import FakeSocket
 
 from palm.sim.services.service import Client, ServiceRequest
 from palm.sim.services.service_process import ServiceProcess
+from palm.sim.user_code import direct_writes
 
 _MAX_SHOWN_CHARACTERS = 160
 _HANDSHAKE = frozenset(b"AUTH CLIENT HELLO SELECT".split())
@@ -61,9 +62,12 @@ class RedisServer:
         process = weakref.proxy(self.process)
 
         class Connection(fakeredis.FakeRedisConnection):
-            def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
+            def send_packed_command(self, command: Any, *args: Any, **kwargs: Any) -> None:
+                names = {words[0].upper() for words in iter(partial(_pop_command, bytearray().join(command)), None)}
+                if names.difference(_READS, _HANDSHAKE):
+                    direct_writes.note()
                 with process.entered():
-                    super().send_packed_command(*args, **kwargs)  # type: ignore[no-untyped-call]  # redis-py's
+                    super().send_packed_command(command, *args, **kwargs)  # type: ignore[no-untyped-call]  # redis-py's
 
         return fakeredis.FakeRedis(server=self.data, connection_class=Connection, **options)
 

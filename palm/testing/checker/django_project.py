@@ -24,8 +24,8 @@ from palm.sim.libraries.django.project import close_django_connections
 from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.checker.guard import Guard
-from palm.testing.checker.state import sqlite_files
 from palm.testing.checker.subject import Setup
+from palm.testing.checking.state import sqlite_files
 from palm.testing.simulate import Simulation
 
 SETTINGS = "DJANGO_SETTINGS_MODULE"

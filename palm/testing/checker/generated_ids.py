@@ -14,8 +14,8 @@ from functools import partial
 from typing import NamedTuple
 
 from palm.sim.timeline.model import Step
-from palm.testing.checker.state import row_id_of, sqlite_files
 from palm.testing.checking.facts import MARK, RESULT, Fact
+from palm.testing.checking.state import row_id_of, sqlite_files
 from palm.testing.simulate import Simulation
 
 _OFFSET, _SPAN = 500_000_000, 100_000

@@ -36,10 +36,10 @@ from palm.testing.checker.guard import Guard
 from palm.testing.checker.library_state import LibraryState
 from palm.testing.checker.reach.tracing import Executed, tracing
 from palm.testing.checker.service_ids import endpoint_of
-from palm.testing.checker.state import file_name, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
 from palm.testing.checking.facts import RESULT, Fact, parse
 from palm.testing.checking.inspector import Inspector
+from palm.testing.checking.state import file_name, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.empty_directory import empty_directory_hint
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
 from palm.testing.explorer.injector import Hang, Limits

@@ -100,6 +100,8 @@ class Coverage:
     """The number of runs that ended with an acceptable error, by the name of that error."""
     interrupted_requests: int = 0
     """How many of those errors were those of a request to a web application."""
+    excused_runs: int = 0
+    """The number of runs that failed before a task's redelivery, and passed when the test was held until then."""
     messages_affected: int = 0
     unseen: str = ""
     """An effect of a server at which `explore` cannot inject faults, if there is one."""
@@ -127,6 +129,8 @@ class Coverage:
         )
         if self.reroutes:
             text += f"; sent a request to another process in {self.reroutes_tried} of {self.reroutes} ways"
+        if self.excused_runs:
+            text += f"; excused {self.excused_runs} runs that passed once the test waited for a task's redelivery"
         if not self.expected_errors:
             return text
         names = ", ".join(self.expected_errors)

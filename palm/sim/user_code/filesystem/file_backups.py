@@ -15,6 +15,7 @@ from pathlib import Path
 from palm.sim.user_code.environment import outside_user_code
 
 _CACHES = os.path.join(os.path.expanduser("~"), ".cache", "")
+_PREFIX = "palm-backup-"
 _open: list[_UndoLog] = []
 
 
@@ -52,6 +53,10 @@ def before_rename(source: str, target: str) -> None:
         _open[-1].save_move(Path(source), Path(target))
 
 
+def is_backup(path: str) -> bool:
+    return f"{os.sep}{_PREFIX}" in path
+
+
 def is_restored(path: str) -> bool:
     """Whether the file will be restored at the end of the run."""
     return bool(_open) and _open[-1].covers(Path(path))
@@ -84,7 +89,7 @@ class _UndoLog:
             self._undo.append(partial(_remove, path))
         elif path.is_symlink() or path.is_file():
             if self._backups is None:
-                self._backups = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="palm-backup-")))
+                self._backups = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix=_PREFIX)))
             backup = shutil.copy2(path, self._backups / str(len(self._undo)), follow_symlinks=False)
             self._undo.append(partial(_restore_file, Path(backup), path))
         elif path.is_dir():

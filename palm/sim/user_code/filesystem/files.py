@@ -25,7 +25,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from palm.sim.user_code import effects
+from palm.sim.user_code import direct_writes, effects
 from palm.sim.user_code.concurrency.locks import RLock
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import Environment, current_environment, outside_user_code, thread
@@ -258,6 +258,8 @@ def _record_folder_change(entry: Any) -> None:
 def _note_change_by_test(file: Any) -> None:
     if RealIO.active is not None and thread.test_clocks and current_environment() is None and _is_path(file):
         path = os.path.abspath(os.fsdecode(file))
+        if "__pycache__" not in path and not file_backups.is_backup(path):
+            direct_writes.note()
         for changed in (path, os.path.dirname(path)) if name_in_run_folder(path) is not None else ():
             RealIO.active.versions.note_change_by_test(changed, thread.test_clocks[-1].wall())
 

@@ -21,6 +21,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from palm.ports.transport import DIALED_PORTS
+from palm.sim.user_code import direct_writes
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, outside_user_code
 from palm.sim.user_code.filesystem.file_versions import FileVersions
@@ -271,6 +272,8 @@ def watch_sqlite(connection: sqlite3.Connection) -> None:
 
 def _on_statement(path: str, sql: str) -> None:
     process, frame = current_process(), sys._getframe(1)
+    if process is None or not process.state.is_server:
+        direct_writes.note_sql(sql)
     if RealIO.active and process is not None and process.state.is_server and not is_palm_file(frame.f_code.co_filename):
         action = f"used a connection to {path or 'an in-memory database'} that was opened outside the server: {_ADVICE}"
         RealIO.active.record(frame, action, "sqlite3", is_external=bool(path))

@@ -10,7 +10,7 @@ import re
 import sqlite3
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -32,8 +32,13 @@ _POSTGRES_TABLES = """SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND
 
 
 def read_state(sim: Simulation, inspector: Inspector) -> list[Fact]:
+    return [*read_data(sim, inspector, file_paths(sim)), *_tasks(inspector)]
+
+
+def read_data(sim: Simulation, inspector: Inspector, files: Iterable[Path]) -> list[Fact]:
+    """Return the state without the tasks."""
     rows = _postgres(inspector) if sim.services.postgres_url else ()
-    return [*_files(sim), *rows, *_redis(sim), *_store(sim), *_http(sim), *_mail(sim), *_tasks(inspector)]
+    return [*_files(sim, files), *rows, *_redis(sim), *_store(sim), *_http(sim), *_mail(sim)]
 
 
 def offset_sequences(sim: Simulation, inspector: Inspector, first: int) -> None:
@@ -66,7 +71,10 @@ def waiting_tasks(inspector: Inspector) -> list[str]:
 
 
 def file_paths(sim: Simulation) -> list[Path]:
-    paths = sorted([*sim.folder.rglob("*"), *Path(tempfile.gettempdir()).rglob("*")])
+    return data_files(sorted([*sim.folder.rglob("*"), *Path(tempfile.gettempdir()).rglob("*")]))
+
+
+def data_files(paths: Iterable[Path]) -> list[Path]:
     return [
         path for path in paths if path.is_file() and not path.is_symlink() and not path.name.endswith(_IGNORED_FILES)
     ]
@@ -76,8 +84,8 @@ def file_name(path: Path) -> str:
     return name_in_run_folder(str(path)) or str(path)
 
 
-def _files(sim: Simulation) -> Iterator[Fact]:
-    for path in file_paths(sim):
+def _files(sim: Simulation, paths: Iterable[Path]) -> Iterator[Fact]:
+    for path in paths:
         content = path.read_bytes()
         if content.startswith(_SQLITE_HEADER):
             yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
