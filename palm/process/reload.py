@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from palm.core.text.commands import LAUNCHERS
 from palm.process.terminal import say
@@ -89,6 +90,8 @@ def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
         is_hidden = any(part.startswith(".") for part in (*folders, name))
         return path in targets.values() or (name.endswith(SUFFIXES) and not is_hidden and ignored.isdisjoint(folders))
 
+    option = "ignore_permission_denied"  # since watchfiles 0.20
+    options: dict[str, Any] = {option: True} if option in inspect.signature(watchfiles.watch).parameters else {}
     for changes in watchfiles.watch(
         *roots,
         watch_filter=is_source,
@@ -96,7 +99,7 @@ def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
         stop_event=stop,
         rust_timeout=SYMLINK_POLL_MS,
         yield_on_timeout=True,
-        ignore_permission_denied=True,
+        **options,
     ):
         if switched := [path for path, target in targets.items() if os.path.realpath(path) != target]:
             yield switched[0]
