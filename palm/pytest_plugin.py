@@ -124,6 +124,7 @@ def add_suite_check_options(add_option: Callable[..., object]) -> None:
         metavar="ID",
         help="accept a finding of the check, and save that in pyproject.toml",
     )
+    add_option("--palm-accept-all", action="store_true", help="accept all findings of this run, so only new ones fail")
 
 
 @_hook_if_supported(wrapper=True, tryfirst=True)
@@ -154,6 +155,8 @@ def pytest_configure(config: pytest.Config) -> None:
         _start_suite_check(config, checks_all=config.getoption("--palm-check-all"))
     elif any(map(config.getoption, ("--palm-check-budget", "--palm-steps", "--palm-accept"))):
         raise pytest.UsageError("--palm-check-budget, --palm-steps and --palm-accept need --palm-check")
+    elif config.getoption("--palm-accept-all"):
+        raise pytest.UsageError("--palm-accept-all needs --palm-check")
     saves_headers = config.getoption("--palm-save-headers")
     if file := config.getoption("--palm-save-calls"):
         from palm.testing.checker.saved.saving import CallSaver

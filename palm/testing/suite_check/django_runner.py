@@ -24,7 +24,7 @@ from palm.pytest_plugin import add_suite_check_options
 from palm.sim.user_code.patching.patches import patched
 from palm.testing.suite_check.commands import SETTINGS_VARIABLE, kept_options, was_run_as_module
 from palm.testing.suite_check.ledger import Ledger
-from palm.testing.suite_check.report import Report, load_accepted
+from palm.testing.suite_check.reporter import Reporter
 from palm.testing.suite_check.scheduler import Scheduler
 
 _NAME = "palm.testing.DjangoCheckRunner"
@@ -41,13 +41,16 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
         palm_check_budget: float | None = None,
         palm_steps: bool = False,
         palm_accept: list[str] | None = None,
+        palm_accept_all: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(*args, **options | {"parallel": 0})
         if palm_check_budget is not None and not palm_check_budget > 0:
             raise CommandError(f"--palm-check-budget must be a positive number of seconds, not {palm_check_budget:g}")
         try:
-            self._palm_accepted = load_accepted(Path.cwd(), palm_accept or [])
+            self._palm_reporter = Reporter(
+                Path.cwd(), palm_accept or [], accepts_all=palm_accept_all, checks_all=palm_check_all
+            )
         except BadRequest as error:
             raise CommandError(str(error)) from error
         self._palm_budget_s, self._palm_shows_steps = palm_check_budget, palm_steps
@@ -69,11 +72,15 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
             scheduler.end_test()
             return result
 
+        def show_progress() -> None:
+            if lines := list(self._palm_reporter.progress(ledger)):
+                sys.stderr.write("\n".join(["", *lines, ""]))  # among the dots of unittest
+
         with tempfile.TemporaryDirectory(prefix="palm-check-") as folder, patched(unittest.TestCase, "run", run):
-            ledger = Ledger(folder)
+            ledger = Ledger(folder, show_progress)
             scheduler.start(ledger, self._palm_budget_s)
             failures = super().run_tests(*args, **options)
-            report = Report(ledger.results(), self._palm_accepted, checks_all=self._palm_checks_all)
+            report = self._palm_reporter.finish(ledger)
         sys.stdout.writelines(
             f"{line}\n" for line in ["", *report.lines(self._palm_command_for, shows_steps=self._palm_shows_steps)]
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import posix  # a claim is made during a test, which may have mocked `os` or the file system
+from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 
@@ -19,8 +20,10 @@ from palm.testing.suite_check.results import Result
 class Ledger:
     """Has an empty file for each claim, and a file of results for each process."""
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, on_added: Callable[[], None] = lambda: None) -> None:
         self.folder = folder
+        self._on_added = on_added
+        self._read_bytes: dict[Path, int] = {}
 
     def claim(self, group: str, name: str) -> bool:
         """Return True if no process has claimed this name before."""
@@ -40,12 +43,21 @@ class Ledger:
     def add(self, result: Result) -> None:
         with open(f"{self.folder}/{os.getpid()}.jsonl", "ab") as file:
             file.write(msgspec.json.encode(result) + b"\n")
+        self._on_added()
 
     def results(self) -> list[Result]:
-        files = sorted(Path(self.folder).glob("*.jsonl"))
-        # The last item is empty, or a line that another process is still writing.
-        lines = [line for file in files for line in file.read_bytes().split(b"\n")[:-1]]
-        return [msgspec.json.decode(line, type=Result) for line in lines]
+        return Ledger(self.folder).new_results()
+
+    def new_results(self) -> list[Result]:
+        """Return the results that any process has added since the last call."""
+        results = []
+        for path in sorted(Path(self.folder).glob("*.jsonl")):
+            with path.open("rb") as file:
+                file.seek(self._read_bytes.get(path, 0))
+                *lines, unfinished = file.read().split(b"\n")
+                self._read_bytes[path] = file.tell() - len(unfinished)
+            results += [msgspec.json.decode(line, type=Result) for line in lines]
+        return results
 
     def _path(self, group: str, name: str) -> str:
         return f"{self.folder}/{_digest(group)}-{_digest(name)}"

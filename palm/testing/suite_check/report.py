@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from pathlib import Path
 
-from palm.testing.checking import accepted
+from msgspec.structs import replace
+
 from palm.testing.checking.finding_text import advise_accepting, counted, describe_counts, wrapped
 from palm.testing.suite_check.grouping import Occurrence, group_by_race, group_replay
 from palm.testing.suite_check.results import Finding, Result
@@ -18,32 +18,38 @@ from palm.testing.suite_check.results import Finding, Result
 MAX_LISTED_ENDPOINTS = 10
 
 _NOTHING_SEEN = (
-    "No request wrote to a database. The tests must use Django's, Flask's or Starlette's test client or httpx's "
-    "ASGITransport, and the application SQLite or PostgreSQL."
+    "No request wrote to a database. The tests must send requests to a Django, Flask or Starlette application in "
+    "their own process, and it must use SQLite or PostgreSQL."
 )
 _NO_FUNCTION_SEEN = "No server's function or task wrote anything in a test that can be checked."
 _ONLY_REQUESTS = "note: --palm-check-all also checks whether tasks and servers' functions can safely run twice."
 _ONLY_COPIES = "note: a message is raced only with its own copy. To race two different messages, use @explore."
 
 
-def load_accepted(folder: Path, new_ids: Sequence[str]) -> list[str]:
-    """Save `new_ids` in the project's file, and return all that it accepts. Raises BadRequest if it is invalid."""
-    file = accepted.project_file(folder)
-    accepted.accept(file, new_ids)
-    return accepted.read_accepted(file)
+def headline(finding: Finding, result: Result) -> str:
+    return f"{'error' if finding.is_error else 'question'}: {finding.kind} in {' and '.join(result.endpoints)}"
 
 
 class Report:
-    """The report of a whole test run."""
+    """The report of a whole test run.
+
+    Attributes:
+        races: The findings that are not accepted, grouped as they are printed.
+        known_ids: Every id that would accept one of the run's findings.
+        notes: Lines to print before the summary.
+    """
 
     def __init__(self, results: Sequence[Result], accepted_ids: Collection[str], *, checks_all: bool = False) -> None:
         self._checks_all = checks_all
+        self.notes: list[str] = []
+        results = _with_distinct_names(results)
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
         found = [(finding, result) for result in self._results for finding in _distinct_findings(result)]
+        self.known_ids = {id for finding, _ in found for id in finding.ids}
         self._accepted = {finding.id for finding, _ in found if not finding.ids.isdisjoint(accepted_ids)}
-        self._races = group_by_race(pair for pair in found if pair[0].ids.isdisjoint(accepted_ids))
-        self._errors = sum(occurrences[0][0].is_error for occurrences in self._races)
+        self.races = group_by_race(pair for pair in found if pair[0].ids.isdisjoint(accepted_ids))
+        self._errors = sum(occurrences[0][0].is_error for occurrences in self.races)
         self._by_endpoint: dict[str, list[Result]] = defaultdict(list)
         for result in self._results:
             if len(result.endpoints) == 1 and result.has_written:
@@ -53,7 +59,7 @@ class Report:
     @property
     def findings(self) -> list[Occurrence]:
         """The first occurrence of each id that the report prints."""
-        return [occurrence for occurrences in self._races for occurrence in _first_of_each_id(occurrences)]
+        return [occurrence for occurrences in self.races for occurrence in _first_of_each_id(occurrences)]
 
     @property
     def has_failed(self) -> bool:
@@ -63,14 +69,15 @@ class Report:
     def lines(self, command_for: Callable[[str], str], *, shows_steps: bool) -> list[str]:
         """Return the report. `command_for` returns the command that runs and checks one test."""
         lines = []
-        for occurrences in self._races:
-            title, *details = self._describe_finding(occurrences, command_for, shows_steps)
+        for occurrences in self.races:
+            title, *details = self.describe_finding(occurrences, command_for, shows_steps)
             lines += [title, *(f"  {line}" for line in details), ""]
         lines += self._describe_unchecked()
         if not self._by_endpoint:
             lines += wrapped([_NOTHING_SEEN, _NO_FUNCTION_SEEN] if self._checks_all else [_NOTHING_SEEN])
+        lines += self.notes
         lines.append(_ONLY_COPIES if self._checks_all else _ONLY_REQUESTS)
-        counts = describe_counts(self._errors, len(self._races) - self._errors, len(self._accepted))
+        counts = describe_counts(self._errors, len(self.races) - self._errors, len(self._accepted))
         return [*lines, f"{counts}. {self._describe_coverage()}"]
 
     def _describe_coverage(self) -> str:
@@ -85,13 +92,12 @@ class Report:
         remark = f" ({counted(overlapped, 'function')} only overlapped, and not killed)" if overlapped else ""
         return f"Checked {' and '.join(shares)} that wrote{remark}."
 
-    def _describe_finding(
+    def describe_finding(
         self, occurrences: list[Occurrence], command_for: Callable[[str], str], shows_steps: bool
     ) -> Iterator[str]:
         (finding, result), *variants = _first_of_each_id(occurrences)
-        severity = "error" if finding.is_error else "question"
         verb = "run" if result.is_function else "sent"
-        yield f"{severity}: {finding.kind} in {' and '.join(result.endpoints)} ({verb} by {result.test})"
+        yield f"{headline(finding, result)} ({verb} by {result.test})"
         yield from finding.lines
         for variant, source in variants:
             yield f"It also shows as a {variant.kind} in {' and '.join(source.endpoints)}:"
@@ -115,7 +121,7 @@ class Report:
                 yield f"{label}: {endpoint}: {first.reason} ({first.test})"
             for gap in dict.fromkeys(gap for result in results for gap in result.gaps):
                 yield f"partly checked: {endpoint}: {gap}"
-        pairs = [result for result in self._results if len(result.endpoints) == 2]
+        pairs = [result for result in self._results if len(result.endpoints) == 2 and not result.is_rolled_back]
         if skipped := [result for result in pairs if result.reason]:
             first = skipped[0]
             yield (
@@ -125,9 +131,29 @@ class Report:
         left_out = Counter(result.reason for result in self._results if not result.endpoints)
         for reason, count in sorted(left_out.items()):
             yield f"left out: {counted(count, 'simulator test')} {reason}"
-        silent = {result.endpoints[0] for result in self._results if not result.has_written}
+        singles = [result for result in self._results if len(result.endpoints) == 1]
+        undone = {result.endpoints[0] for result in singles if result.is_rolled_back}.difference(self._by_endpoint)
+        if undone:
+            yield f"note: all writes were rolled back in {_listed(undone)}."
+        silent = {result.endpoints[0] for result in singles if not result.has_written} - undone
         if silent := silent.difference(self._by_endpoint):
             yield f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."
+
+
+def _with_distinct_names(results: Sequence[Result]) -> list[Result]:
+    """Add the view to the name of each endpoint that shares its route with another."""
+    views: dict[str, set[str]] = defaultdict(set)
+    for result in results:
+        for endpoint, view in zip(result.endpoints, result.views, strict=False):
+            views[endpoint].add(view)
+
+    def name(endpoint: str, view: str) -> str:
+        return f"{endpoint} [{view}]" if view and len(views[endpoint] - {""}) > 1 else endpoint
+
+    return [
+        replace(result, endpoints=list(map(name, result.endpoints, result.views))) if result.views else result
+        for result in results
+    ]
 
 
 def _distinct_findings(result: Result) -> list[Finding]:

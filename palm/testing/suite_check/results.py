@@ -17,6 +17,10 @@ class ReplayDiffers(NotChecked):
     """The replay did not do what the test's own request did, so other replays would prove nothing."""
 
 
+class RolledBack(NotChecked):
+    """A request needs no check, because none of its writes is kept."""
+
+
 class Finding(Struct):
     """An error or a question.
 
@@ -72,6 +76,8 @@ class Result(Struct):
         has_written: False if the request's method suggests a write, but none was seen.
         reason: Why the request was not checked, or "" if it was.
         gaps: What a limit has left out of a check that otherwise ran.
+        views: The view of each request, or "" if that is unknown.
+        is_rolled_back: Whether the request turned out to keep none of its writes.
         is_function: Whether this is the result for a server's function or a task.
         is_only_overlapped: Whether the function was not killed, because nothing would deliver its message again.
     """
@@ -87,3 +93,5 @@ class Result(Struct):
     cpu_s: float = 0.0
     is_function: bool = False
     is_only_overlapped: bool = False
+    views: list[str] = field(default_factory=list)
+    is_rolled_back: bool = False
