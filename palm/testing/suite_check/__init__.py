@@ -8,6 +8,6 @@ steps:
 2. If its endpoint and its writes are new, `scheduler` forks a `child`. The child is a snapshot of the test, with all
    its mocks and settings, and waits until the test has ended.
 3. In the child, `replay` serves the application in the simulator, and compares overlapping and interrupted requests
-   with serial ones.
+   with serial ones. `sends` does the same for their mail, tasks and other outgoing calls.
 4. The result goes to the `ledger`, which all of pytest's workers share, and from there into the `report`.
 """
