@@ -25,6 +25,8 @@ from palm.sim.user_code.patching.patches import patched
 from palm.testing.suite_check.commands import SETTINGS_VARIABLE, kept_options, was_run_as_module
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.reporter import Reporter
+from palm.testing.suite_check.reruns.planner import Planner
+from palm.testing.suite_check.reruns.under_unittest import watching_tests
 from palm.testing.suite_check.scheduler import Scheduler
 
 _NAME = "palm.testing.DjangoCheckRunner"
@@ -79,12 +81,23 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
         with tempfile.TemporaryDirectory(prefix="palm-check-") as folder, patched(unittest.TestCase, "run", run):
             ledger = Ledger(folder, show_progress)
             scheduler.start(ledger, self._palm_budget_s)
+            self._palm_scheduler, self._palm_planner = scheduler, Planner(ledger, self._palm_budget_s)
             failures = super().run_tests(*args, **options)
             report = self._palm_reporter.finish(ledger)
         sys.stdout.writelines(
             f"{line}\n" for line in ["", *report.lines(self._palm_command_for, shows_steps=self._palm_shows_steps)]
         )
         return int(failures) + report.has_failed
+
+    def run_suite(self, *args: Any, **options: Any) -> Any:
+        """Run the tests and, with `--palm-check-all`, rerun those in the simulator while the test databases exist."""
+        if not self._palm_checks_all:
+            return super().run_suite(*args, **options)
+        with watching_tests(self._palm_planner):
+            result = super().run_suite(*args, **options)
+        self._palm_scheduler.stop()
+        self._palm_planner.check(is_interrupted=result.shouldStop)
+        return result
 
     def _palm_command_for(self, test: str) -> str:
         options = ["--palm-check-all"] if self._palm_checks_all else []

@@ -19,6 +19,8 @@ from palm.testing.suite_check.commands import SETTINGS_VARIABLE, kept_options, w
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.report import Report
 from palm.testing.suite_check.reporter import Reporter
+from palm.testing.suite_check.reruns.planner import Planner
+from palm.testing.suite_check.reruns.under_pytest import PytestReruns
 from palm.testing.suite_check.scheduler import Scheduler
 
 _LEDGER_KEY = "palm_check_ledger"
@@ -52,6 +54,8 @@ class PytestCheck:
             self._ledger = Ledger(tempfile.mkdtemp(prefix="palm-check-"), self._show_progress)
             config.add_cleanup(partial(shutil.rmtree, self._ledger.folder, ignore_errors=True))
         self._scheduler.start(self._ledger, budget_s)
+        if self._checks_all:
+            config.pluginmanager.register(PytestReruns(Planner(self._ledger, budget_s), self._scheduler.stop))
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node: Any) -> None:

@@ -136,7 +136,10 @@ class Report:
         if undone:
             yield f"note: all writes were rolled back in {_listed(undone)}."
         silent = {result.endpoints[0] for result in singles if not result.has_written} - undone
-        if silent := silent.difference(self._by_endpoint):
+        silent.difference_update(self._by_endpoint)
+        if functions := silent.intersection(result.endpoints[0] for result in singles if result.is_function):
+            yield f"note: these functions were not checked, because no write was seen: {_listed(functions)}."
+        if silent := silent - functions:
             yield f"note: no write to SQLite or PostgreSQL was seen in {_listed(silent)}."
 
 

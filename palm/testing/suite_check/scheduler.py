@@ -98,6 +98,10 @@ class Scheduler:
         self._ledger, self._budget_s = ledger, budget_s
         self._recorder.is_on = True
 
+    def stop(self) -> None:
+        """Record nothing more, because the tests that run from now on are repetitions."""
+        self._recorder.is_on = False
+
     def begin_test(self, name: str) -> None:
         self._test, self._previous = name, None
         self._last_seats = LastSeats()

@@ -1,0 +1,62 @@
+"""Notes and restores the files that a rerun changes.
+
+The sandbox sees only what servers write. Restoring only that would bring back a file that a fixture has created and
+removed, so an audit hook watches the test too.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from threading import get_ident
+from typing import Any
+
+from palm.sim.user_code.environment import current_environment, outside_user_code
+from palm.sim.user_code.filesystem import file_backups
+from palm.sim.user_code.filesystem.sqlite import path_of
+from palm.testing.checking import audit_events
+
+_PALMS_OWN = re.compile(r"/palm-(run|postgres|backup)-|^/(dev|proc)/")
+_changed_by_thread: dict[int, set[Path]] = {}
+
+
+@contextmanager
+def changes_undone() -> Iterator[set[Path]]:
+    """Provide the set of paths that this thread changes outside `sim.folder`, and restore them after the block."""
+    _install_hook()
+    with file_backups.files_restored():
+        try:
+            yield _changed_by_thread.setdefault(get_ident(), set())
+        finally:
+            del _changed_by_thread[get_ident()]
+
+
+@cache
+def _install_hook() -> None:
+    sys.addaudithook(_on_event)
+
+
+def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in audit_events.EVENTS or (changed := _changed_by_thread.get(get_ident())) is None:
+        return
+    is_simulated = current_environment() is not None
+    with outside_user_code():
+        paths = [path for path in _paths_in(event, arguments) if not audit_events.is_harmless(path)]
+        paths = [audit_events.real_path(path, follows_link=audit_events.follows_links(event)) for path in paths]
+        paths = [path for path in paths if not _PALMS_OWN.search(path)]
+        changed.update(map(Path, paths))
+        for path in paths:
+            file_backups.before_change(path)
+        if event == "os.rename" and len(paths) == 2 and not is_simulated:  # or the sandbox has done this
+            file_backups.before_rename(*paths)
+
+
+def _paths_in(event: str, arguments: tuple[Any, ...]) -> list[str]:
+    if event != "sqlite3.connect":
+        return audit_events.changed_paths(event, arguments)
+    database = path_of(arguments[0], is_uri=True)
+    return [database + suffix for suffix in ("", "-journal", "-wal", "-shm")] if database else []

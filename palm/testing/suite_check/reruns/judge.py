@@ -1,0 +1,140 @@
+"""Chooses the faults for one call of a test, and decides what each rerun shows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from palm.sim.timeline.model import RETURN, Step
+from palm.testing.checking.outcomes import Masks
+from palm.testing.explorer.plan import Point
+from palm.testing.suite_check.reruns import calls, comparison
+from palm.testing.suite_check.reruns.findings import FAILED, LOST, RACE, REPEATED, WRONG, Verdict, finding_of
+from palm.testing.suite_check.reruns.runs import MAX_FREEZE_MS, Rerun, Variant
+from palm.testing.suite_check.results import NotChecked, Result
+
+MAX_FAULTS = 12
+"""How many kills, and how many freezes, one call gets."""
+
+
+class Judge:
+    """Checks one kind of call, and adds its findings and gaps to `result`. Raises NotChecked if it cannot.
+
+    `rerun` must cache its results, because the same runs serve as references many times.
+    """
+
+    def __init__(self, rerun: Callable[[Variant], Rerun], result: Result) -> None:
+        self._rerun, self._result = rerun, result
+        self._verdicts: list[Verdict] = []
+        for has_spare in (True, False):
+            self._normal = rerun(Variant(has_spare=has_spare))
+            call = self._normal.calls.first_of_each_kind().get(result.request_kind)
+            if call is not None and not self._normal.has_failed:
+                self._call = call
+                return
+        raise NotChecked("its test does not repeat its result: it may rely on globals, or on what an earlier run left")
+
+    def check(self) -> None:
+        call = self._call
+        if not call.task_id and self._normal.calls.messages[call].header.at_most_once:
+            return
+        end = next((step for step in call.steps if step.kind == RETURN), None)
+        if end is None:
+            raise NotChecked("it did not run to its end in the test")
+        self._twice = self._with(_kill_after(end))
+        if len(self._twice.copies) == 1 and self._twice.copies[0].task_id in self._twice.failed_tasks:
+            return  # the task is `at_most_once`
+        if problem := _why_useless(self._twice, end):
+            raise NotChecked(problem)
+        for step, fault in [(end, _kill_after(end)), *self._faults_at_writes()]:
+            run = self._with(fault)
+            if problem := _why_useless(run, step):
+                self._result.gaps.append(problem)
+            elif (verdict := self._judge(run, fault)) is not None:
+                self._add(verdict)
+
+    def _add(self, verdict: Verdict) -> None:
+        """Add a finding, unless it is an earlier one that another fault has provoked again."""
+        as_serious = (other for other in self._verdicts if other.is_error >= verdict.is_error)
+        if not any(verdict.kind == other.kind or verdict.places == other.places for other in as_serious):
+            self._verdicts.append(verdict)
+            self._result.findings.append(finding_of(verdict, self._result.endpoints[0]))
+
+    def _faults_at_writes(self) -> Iterator[tuple[Step, Point]]:
+        kills, freezes = calls.kill_steps(self._call), calls.freeze_steps(self._call)
+        if max(len(kills), len(freezes)) > MAX_FAULTS:
+            self._result.gaps.append(f"only {MAX_FAULTS} of its writes had faults")
+        if freezes and not self._normal.variant.has_spare:
+            self._result.gaps.append("it was not frozen, because its test does not pass with a second instance")
+            freezes = []
+        yield from ((step, _kill_after(step)) for step in kills[:MAX_FAULTS])
+        for step in freezes[:MAX_FAULTS]:
+            yield step, Point("pause", "before", step.kind, step.number, MAX_FREEZE_MS)
+
+    def _judge(self, run: Rerun, fault: Point) -> Verdict | None:
+        normal, start = self._normal, self._call.steps[0]
+        has_raised = run.copies[-1].outcome == "raised"
+        if Counter(run.facts) == Counter(normal.facts) and not run.has_failed and not has_raised:
+            return None
+        # The same fault before the start costs the same time and memory, but repeats nothing.
+        control = self._with(fault._replace(phase="before", kind=start.kind, number=start.number))
+        if control.has_failed and fault.fault == "kill":
+            raise NotChecked("its test also fails after a kill before the function, so it relies on timing or memory")
+        if control.has_failed:
+            self._result.gaps.append("its test also fails after a freeze before the function, so it relies on timing")
+            return None
+        twins = [control, self._rerun(replace(normal.variant, seed_offset=1))]
+        pairs = [[normal.facts, twin.facts] for twin in twins if not twin.has_failed]
+        references = [self._at_failure_of(run, other).facts for other in (normal, control)]
+        masks = Masks([*pairs, references])
+        self._note_hidden_places(masks)
+        actual = comparison.masked(run.facts, masks)
+        expected = [comparison.masked(facts, masks) for facts in references]
+        gap = comparison.nearest_difference(actual, expected)
+        if not gap.size:
+            return Verdict(FAILED, False, run, gap) if run.has_failed or has_raised else None
+        has_skipped = calls.has_skipped_write(self._call, run.copies)
+        twice = comparison.masked(self._twice.facts, masks)
+        is_lost = comparison.has_lost_value(actual, [*expected, twice], has_skipped_write=has_skipped)
+        if not is_lost and not (run.has_failed and comparison.has_wrong_data(gap)):
+            return Verdict(REPEATED, False, run, gap)
+        if fault.fault == "pause":
+            return Verdict(RACE, True, run, gap)
+        return Verdict(LOST if is_lost else WRONG, True, run, gap)
+
+    def _at_failure_of(self, failed: Rerun, other: Rerun) -> Rerun:
+        """Return the `other` run, cut off after the statement at which `failed` has failed, if it has."""
+        if failed.failed_at is None or "Hang" in failed.error_types:
+            return other
+        variant = replace(other.variant, statement=failed.failed_at, stop_after=1)
+        first = self._rerun(variant)
+        if first.executed <= 1 and not first.has_failed:
+            return first
+        executed = self._rerun(replace(failed.variant, statement=failed.failed_at)).executed
+        return self._rerun(replace(variant, stop_after=executed))
+
+    def _note_hidden_places(self, masks: Masks) -> None:
+        samples = {fact.target: fact for fact in self._normal.facts}.values()
+        for kind in sorted({fact.kind for fact in samples if not masks.apply([fact]).facts}):
+            self._result.gaps.append(f"some {kind} data was not compared, because it depends on the timing")
+
+    def _with(self, fault: Point) -> Rerun:
+        return self._rerun(replace(self._normal.variant, fault=fault))
+
+
+def _kill_after(step: Step) -> Point:
+    return Point("kill", "after", step.kind, step.number)
+
+
+def _why_useless(run: Rerun, step: Step) -> str:
+    """Return why a run says nothing about a second delivery after a fault at `step`, or ""."""
+    if run.fault_step is None or run.fault_step.source != step.source:
+        return "a fault missed its step, because the test differs from run to run"
+    if len(run.copies) < 2:
+        return "its message was not delivered again after a fault"
+    if "FateUnknown" in run.error_types:
+        return "a fault also interrupted an at_most_once function"
+    if "HarnessError" in run.error_types and "Hang" not in run.error_types:
+        return "a second run did something that the simulator does not support"
+    return ""
