@@ -183,7 +183,7 @@ class Connection:
             if outcome is not None and self._unanswered:
                 effect = self._unanswered.popleft()
                 if effect is not None:
-                    effect.is_uncommitted = is_uncommitted
+                    effect.is_uncommitted, effect.reply = is_uncommitted, data
                 self._answered.append((effect, outcome))
             self._notify()
 

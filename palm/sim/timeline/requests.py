@@ -98,6 +98,7 @@ def _report_users_awaits(execution: Execution, running: Coroutine[Any, Any, Any]
         frames = suspended_frames(running)
         line = suspension.line = _users_line(frames)
         site = line and site_of(frames)
+        execution.awaiting = site or execution.awaiting
         del frames  # they would keep the handler's variables alive
         # asgiref replaces a task's context variables with those of the caller that waits for the task.
         (SUSPENSION.get() or suspension).coroutine = running

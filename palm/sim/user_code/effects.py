@@ -121,6 +121,7 @@ class Effect:
         stack: The lines of the user's code and of libraries that led to the operation, outermost first.
         site: The responsible part of a web application, which reports name instead of `source`.
         stored: A hash of the keys and values, if the operation does nothing but store values in Redis.
+        reply: The last part of a service's reply, as it was sent.
     """
 
     process: Process
@@ -139,6 +140,7 @@ class Effect:
     is_journal: bool = False
     site: Site | None = None
     stored: int | None = None
+    reply: bytes = b""
 
 
 Observer = Callable[[Effect, Phase], Fault | None]

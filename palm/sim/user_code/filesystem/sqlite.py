@@ -46,6 +46,8 @@ _CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
 relocate: Callable[[Any, bool], Any] | None = None
 """If set, it receives the `database` and `uri` arguments of `connect`, and returns the database to open instead."""
+before_statement: Callable[[sqlite3.Connection, str, Any, bool], None] | None = None
+"""If set, it receives each statement's connection, text and parameters, and whether it writes. It may block."""
 
 
 def install(patches: Patches) -> None:
@@ -91,6 +93,14 @@ def path_of(database: Any, is_uri: bool) -> str:
     if is_uri and name.startswith("file:"):
         name = "" if "mode=memory" in name else unquote(urlsplit(name).path)
     return "" if name in ("", ":memory:") else os.path.realpath(name)
+
+
+def restart_transaction(connection: Any, openings: Iterable[str]) -> None:
+    """Give up the read lock of a transaction that has not written. `openings` are its `BEGIN` and its savepoints."""
+    if connection.in_transaction:
+        for sql in ("ROLLBACK", *openings):
+            sqlite3.Cursor(connection).execute(sql)
+        connection._palm.has_read = False
 
 
 @cache
@@ -215,6 +225,8 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keywo
     writes = keyword not in ("SELECT", "EXPLAIN", "VALUES", "WITH") or (
         keyword == "WITH" and bool(_CHANGES.search(sql))
     )
+    if before_statement is not None:
+        before_statement(connection, sql, parameters, writes)
     with effects.effect("sqlite", _describe(sql, parameters), writes=writes, takes_time=True) as effect:
         if effect is not None:
             effect.statements = [(sql, parameters)]

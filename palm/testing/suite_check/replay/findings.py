@@ -5,69 +5,83 @@ The user wrote no assertion for this check, so a finding must show by itself why
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 
-from palm.sim.timeline.explain import all_steps, cite, cite_race, race_sentences
-from palm.sim.timeline.model import Step
+from palm.sim.timeline.explain import all_steps, cite, location, race_sentences
+from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.races import Race
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
-from palm.sim.user_code.sites import function_at
 from palm.testing.checking.facts import Fact
 from palm.testing.checking.finding_text import describe_difference, wrapped
 from palm.testing.checking.outcomes import Difference
-from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY, NEW, DatabaseCopy
+from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY
 from palm.testing.suite_check.recording.requests import Request
-from palm.testing.suite_check.replay.blame import has_failed, race_behind
-from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED, Redaction
-from palm.testing.suite_check.replay.runs import Answer
-from palm.testing.suite_check.replay.verdicts import ERRORS, LOST, NEW_500, Verdict
+from palm.testing.suite_check.replay.advice import advice_for
+from palm.testing.suite_check.replay.blame import function_name, parting_lines, race_behind
+from palm.testing.suite_check.replay.former_ids import former_ids
+from palm.testing.suite_check.replay.redaction import Redaction
+from palm.testing.suite_check.replay.runs import Answer, Run, Runs, writes_of
+from palm.testing.suite_check.replay.server_errors import describe_stack
+from palm.testing.suite_check.replay.statements import has_failed, is_insert
+from palm.testing.suite_check.replay.verdicts import LOST, Verdict
 from palm.testing.suite_check.results import Finding
 
 MAX_NAMED_COLUMNS = 3
 
-_ONE_TRANSACTION = "Make these writes in one transaction."
-_ONE_LOCK_ORDER = "Lock rows in the same order in every request."
-_BEGIN_IMMEDIATE = (
-    "SQLite says `database is locked` if two transactions read and then write. Start them with `BEGIN IMMEDIATE`, "
-    "which in Django is the option `transaction_mode`. PostgreSQL does not have this problem."
-)
-_UNIQUE = "Let a unique constraint decide which request inserts the row, and handle its error (or use `ON CONFLICT`)."
-_ATOMIC_UPDATE = (
-    "Compute and check the value in the UPDATE itself, as in `SET n = n - 1 WHERE n > 0`, or lock the row when you "
-    "read it (`SELECT ... FOR UPDATE`, or `BEGIN IMMEDIATE` in SQLite)."
-)
-_LOCK_OR_HANDLE = (
-    "Lock the row when you read it (`SELECT ... FOR UPDATE`, or `BEGIN IMMEDIATE` in SQLite), or catch the exception "
-    "and answer with a 4xx."
-)
+
+def findings_of(verdicts: Sequence[Verdict], requests: Sequence[Request], runs: Runs) -> dict[Run, Finding]:
+    """Explain the verdicts of one replay. This redacts their timelines."""
+    # A read is found in the serial runs by its text, so this comes before the redaction.
+    races = [
+        None if each.kind == LOST else race_behind(each.run, each.tables, runs.serial_runs[:2]) for each in verdicts
+    ]
+    redactions = {}
+    for run in {each.run for verdict in verdicts for each in (verdict, verdict.original or verdict)}:
+        redactions[run] = Redaction(requests, run.facts, runs.database.rows())
+        redactions[run].apply_to(run.timeline)
+    found = {}
+    for verdict, race, former_id in zip(verdicts, races, former_ids(verdicts, requests), strict=True):
+        if verdict.run not in found:
+            found[verdict.run] = _finding_of(verdict, race, requests, redactions[verdict.run])
+        found[verdict.run].former_ids.append(former_id)
+    return found
 
 
-def finding_of(verdict: Verdict, requests: Sequence[Request], database: DatabaseCopy) -> Finding:
-    """Explain a verdict. This redacts its timeline."""
+def _finding_of(verdict: Verdict, race: Race | None, requests: Sequence[Request], redaction: Redaction) -> Finding:
     run = verdict.run
-    redaction = Redaction(requests, run.facts, database.rows())
-    redaction.apply_to(run.timeline)
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in verdict.difference))
-    tables = sorted({fact.place for fact in gap.missing + gap.extra})
-    race = None if verdict.kind == LOST else race_behind(run, tables)
     if verdict.kind == LOST:
-        sentences, rows, advice = _describe_kill(verdict), describe_difference(_shortened(gap)), _ONE_TRANSACTION
+        sentences, rows = _describe_kill(verdict), describe_difference(_shortened(gap))
     else:
         is_pair = requests[0] is not requests[1]
         sentences, rows = _describe_outcome(verdict, gap, "These two requests" if is_pair else "Two such requests")
-        advice = _advice_for(verdict, race)
-    lines = [*wrapped(sentences), *rows, *wrapped([*_describe_cause(verdict, race), advice])]
-    # One setting fixes this for all endpoints, so it is one cause.
-    cause = "sqlite:locked" if _is_locked_out(verdict) else _cause_of(verdict, race, requests, tables)
-    is_error = verdict.kind in ERRORS
-    rank = ERRORS.index(verdict.kind) if is_error else len(ERRORS)
-    write = None if race is None else race.write.source
-    insert_line = (write.file, write.line) if write and race and _is_insert(race.write) else None
-    racing_lines = [] if race is None else [(line.file, line.line) for line in race.lines()[:2] if line is not None]
-    return Finding(cause, verdict.kind, is_error, rank, lines, all_steps(run.timeline), insert_line, racing_lines)
+    origins = [origin or _describe_last_step(call) for call, origin in run.origins.items() if call.outcome != "killed"]
+    outcome = [*wrapped(sentences), *rows, *wrapped(dict.fromkeys(origins))]
+    racing_lines = [] if race is None else [line for line in parting_lines(race) if line is not None]
+    insert = race.write.source if race is not None and is_insert(race.write) else None
+    return Finding(
+        cause=_cause_of(verdict, race, racing_lines, requests),
+        kind=verdict.kind,
+        is_error=verdict.is_error,
+        rank=verdict.rank,
+        lines=[*outcome, *wrapped([*_describe_cause(verdict, race), advice_for(verdict, race)])],
+        steps=all_steps(run.timeline),
+        insert_line=None if insert is None else (insert.file, insert.line),
+        racing_lines=[(line.file, line.line) for line in racing_lines],
+        outcome=outcome,
+    )
+
+
+def _describe_last_step(call: Execution) -> str:
+    """Say where a request failed or hung, although no exception has reached its framework."""
+    if failed := next(filter(has_failed, reversed(call.effects)), None):
+        error = failed.outcome.removeprefix("raised ").removeprefix("error: ").partition(":")[0]
+        return f"`{error}` was raised at {describe_stack(failed.lines) or cite(failed)}, and the application caught it."
+    last = f"Its last operation was at {cite(call.effects[-1])}." if call.effects else ""
+    return f"No exception left the request that failed. {last}"
 
 
 def _describe_kill(verdict: Verdict) -> list[str]:
@@ -134,52 +148,51 @@ def _answer(answer: Answer) -> str:
 
 def _describe_cause(verdict: Verdict, race: Race | None) -> list[str]:
     run = verdict.run
-    is_deadlock = bool(race_sentences(run.timeline.executions, []))
-    if race is not None and not is_deadlock and _is_symmetric(race):
-        read, write = cite_race(race)
-        return [f"Both read at {read} before either wrote at {write}."]
-    if sentences := race_sentences(run.timeline.executions, [] if race is None else [race]):
-        return sentences
+    deadlock = race_sentences(run.timeline.executions, [])
+    if race is not None:
+        return [*deadlock, *_describe_race(race)]
+    if deadlock:
+        return deadlock
     if verdict.kind == LOST or run.fault_step is None:
         return []
     return [f"One request ran while the other was about to execute {cite(run.fault_step)}."]
 
 
-def _is_symmetric(race: Race) -> bool:
-    """Whether two equal requests raced on the same two lines, which then say all that there is to say."""
-    _, write, rival = race.lines()
-    return race.call.payload == race.other.payload and write == rival
+def _describe_race(race: Race) -> list[str]:
+    read_line, write_line = parting_lines(race)
+    rival_line = parting_lines(race._replace(write=race.rival))[1]
+    read, write = _cite_at(read_line, race.read), _cite_at(write_line, race.write)
+    is_one_endpoint = race.call.payload == race.other.payload
+    if is_one_endpoint and write_line == rival_line:
+        sentences = [f"Both read at {read} before either wrote at {write}."]
+    else:
+        first, second = ("One request", "the other") if is_one_endpoint else (race.call.payload, race.other.payload)
+        change = next(iter(writes_of(race.rival)), race.rival.description)
+        sentences = [
+            f"{first} read at {read} and wrote at {write}.",
+            f"In between, {second} did `{change}` at {_cite_at(rival_line, race.rival)}.",
+        ]
+    if race.read.cited_line != race.write.cited_line:  # one helper that runs all SQL is not worth naming
+        sentences += _describe_calls("read", read_line, race.read) + _describe_calls("write", write_line, race.write)
+    return sentences
 
 
-def _advice_for(verdict: Verdict, race: Race | None) -> str:
-    if _is_locked_out(verdict):
-        return _BEGIN_IMMEDIATE
-    if race_sentences(verdict.run.timeline.executions, []):  # which describe a deadlock
-        return _ONE_LOCK_ORDER
-    has_extra_row = any(fact.kind == NEW for fact in verdict.difference.extra) and not verdict.difference.missing
-    if has_extra_row if race is None else _is_insert(race.write):
-        return _UNIQUE
-    return _LOCK_OR_HANDLE if verdict.kind == NEW_500 else _ATOMIC_UPDATE
+def _cite_at(line: SourceLine | None, step: Step) -> str:
+    return cite(step if line == step.cited_line else replace(step, source=line, site=None))
 
 
-def _is_locked_out(verdict: Verdict) -> bool:
-    """Whether SQLite has refused to let a transaction write, because it began by reading."""
-    failed = [step for step in verdict.run.timeline.steps if step.kind == "sqlite" and has_failed(step)]
-    return verdict.kind == NEW_500 and any(step.outcome.endswith(DATABASE_IS_LOCKED) for step in failed)
+def _describe_calls(noun: str, line: SourceLine | None, step: Step) -> list[str]:
+    """List the lines below the cited one, because the fix may belong in any of them."""
+    lines = step.lines
+    inner = lines[lines.index(line) + 1 :] if line in lines else ()
+    return [f"The {noun} goes through {', '.join(map(location, inner))}."] if inner else []
 
 
-def _cause_of(verdict: Verdict, race: Race | None, requests: Sequence[Request], tables: list[str]) -> str:
+def _cause_of(verdict: Verdict, race: Race | None, lines: list[SourceLine], requests: Sequence[Request]) -> str:
     """Name a cause by its functions and its table, so that the name survives edits and suits each endpoint."""
-    lines = () if race is None else race.lines()[:2]
-    functions = dict.fromkeys(_function_name(line) for line in lines if line is not None)
+    functions = dict.fromkeys(map(function_name, lines))
     endpoints = sorted({request.endpoint for request in requests})
-    written = tables if race is None else [target.name for target in targets_of(race.rival)]
-    return ":".join(["+".join(functions or endpoints), *written[:1]])
-
-
-def _function_name(line: SourceLine) -> str:
-    return f"{os.path.splitext(os.path.basename(line.file))[0]}.{function_at(line)}"
-
-
-def _is_insert(step: Step) -> bool:
-    return any(target.inserted for target in targets_of(step)) or "INSERT" in step.description[:20].upper()
+    written = verdict.tables if race is None else [target.name for target in targets_of(race.rival)]
+    # Accepting SQLite's error must not hide the 500 that the same race may give on PostgreSQL.
+    subject = ["database-locked"] if verdict.is_locked_out else written[:1]
+    return ":".join(["+".join(functions or endpoints), *subject])

@@ -31,7 +31,8 @@ _PLAIN = re.compile(rf"-?\d{{1,12}}(\.\d+)?|({_WORD}[ _]){{0,2}}{_WORD}")
 _LITERAL = re.compile(r"'((?:[^']|'')*)'?")
 _FORM_PART = re.compile(r'name="([^"]*)"\r\n(?:[^\r]+\r\n)*\r\n([^\r]*)')
 _PLAIN_OUTCOME = re.compile(
-    rf"\d+ rows?(, committed)?|[A-Z ]+[\d ]*|raised \w+(: {DATABASE_IS_LOCKED})?|error: [a-z ]+"
+    rf"\d+ rows?(, committed)?|[A-Z ]+[\d ]*|raised \w+(: {DATABASE_IS_LOCKED}|: UNIQUE constraint failed)?"
+    r"|error: [a-z ]+"
 )
 """The start of a statement's outcome, before an error message can quote a value."""
 
@@ -112,14 +113,20 @@ class Redaction:
 
 def _named_values(request: Request) -> Iterator[tuple[str, str]]:
     """Yield the names and values of a request's headers, query, body and path parameters."""
-    context, body = request.context, request.body[: 1 << 20].decode(errors="replace")
+    context = request.context
     if request.is_asgi:
         yield from ((name.decode("latin-1"), value.decode("latin-1")) for name, value in context.get("headers", ()))
     else:
         yield from ((name, str(value)) for name, value in context.items() if name.startswith("HTTP_"))
+    yield from sent_fields(request)
+    yield from zip(request.route.split("/"), request.path.split("/"), strict=False)
+
+
+def sent_fields(request: Request) -> Iterator[tuple[str, str]]:
+    """Yield the names and values of a request's query and body."""
+    context, body = request.context, request.body[: 1 << 20].decode(errors="replace")
     query = context.get("query_string") or context.get("QUERY_STRING") or ""
     yield from parse_qsl(query.decode("latin-1") if isinstance(query, bytes) else query)
     yield from parse_qsl(body)
     yield from _FORM_PART.findall(body)
     yield from ((".".join(map(str, path)), str(value)) for path, value in leaves(parse(body)))
-    yield from zip(request.route.split("/"), request.path.split("/"), strict=False)

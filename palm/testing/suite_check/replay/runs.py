@@ -23,10 +23,14 @@ from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.testing.checking.facts import Fact
 from palm.testing.simulate import Simulation
-from palm.testing.suite_check.databases.rows import DatabaseCopy, facts_of
+from palm.testing.suite_check.databases.rows import Changes, DatabaseCopy, facts_of
 from palm.testing.suite_check.recording.requests import Request, Write, writes_in
 from palm.testing.suite_check.replay import applications
+from palm.testing.suite_check.replay.locks.table import LOCK, Lock
+from palm.testing.suite_check.replay.probes import Probes
+from palm.testing.suite_check.replay.server_errors import describe_origin, on_own_errors
 from palm.testing.suite_check.replay.stand_ins import StandIns
+from palm.testing.suite_check.replay.statements import sql_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
 from palm.testing.suite_check.sends.model import Send
 from palm.testing.suite_check.sends.watcher import SendWatcher
@@ -60,6 +64,11 @@ class Run:
         first_facts: The changes after the first request alone, unless the requests overlapped.
         fault_step: The statement at which the first request was held or killed, if it got there.
         sends: The mails, tasks and other outgoing calls, in order.
+        requests: The requests, in the order in which they were sent.
+        first_changes: The rows behind `first_facts`, in a serial run.
+        locks: The locks that the requests took, but that the test's settings disable.
+        results: A hash of each row that a read has returned, for the tables that the requests write.
+        origins: For each request that failed or hung, a sentence that says where, or "" if that is unknown.
     """
 
     timeline: Timeline
@@ -68,6 +77,11 @@ class Run:
     first_facts: list[Fact] = field(default_factory=list)
     fault_step: Step | None = None
     sends: list[Send] = field(default_factory=list)
+    requests: list[Request] = field(default_factory=list)
+    first_changes: dict[str, Changes] = field(default_factory=dict)
+    locks: list[Lock] = field(default_factory=list)
+    results: dict[Step, list[int]] = field(default_factory=dict)
+    origins: dict[Execution, str] = field(default_factory=dict)
 
     def statements(self, turn: int) -> list[Step]:
         """Return the SQL of the request that was sent first (0) or second (1)."""
@@ -136,6 +150,7 @@ class Runs:
         requests: Sequence[Request],
         database: DatabaseCopy,
         stand_ins: StandIns,
+        probes: Probes,
         start_s: int,
         on_new_run: Callable[[], None],
     ) -> None:
@@ -145,6 +160,10 @@ class Runs:
         self._send_watcher = SendWatcher(sim.timeline)
         self._sim, self._requests, self.database, self._stand_ins = sim, requests, database, stand_ins
         self._start_s, self._on_new_run = start_s, on_new_run
+        self._probes = probes
+        self._written_tables = {write.table for request in requests for write in request.writes}
+        self._origins: dict[Execution | None, str] = {}
+        on_own_errors(self._on_error_origin)
         self._handled_errors: dict[Execution | None, str] = {}
         applications.on_handled_errors(self._on_handled_error)
         if requests[0].is_asgi:
@@ -165,7 +184,9 @@ class Runs:
                 await asyncio.sleep(late_s if turn == 0 else late_s / 50)
                 await self._send(run, position)
                 if turn == 0:
-                    run.first_facts = self._read_facts()
+                    with outside_user_code():
+                        run.first_changes = self.database.changes()
+                        run.first_facts = facts_of(self.database.tables, run.first_changes)
 
         self.serial_runs.append(self._run(send, lambda run, step, phase: None))
         return self.serial_runs[-1]
@@ -186,8 +207,11 @@ class Runs:
 
         return self._run(send, read_commit), committed
 
-    def overlapped(self, order: Sequence[int], moment: Moment, hold_ns: int) -> Run:
-        """Hold the first request before one of its statements, and send the second meanwhile."""
+    def overlapped(self, order: Sequence[int], moment: Moment, hold_ns: int, *, enforces_locks: bool = False) -> Run:
+        """Hold the first request before one of its statements or locks, and send the second meanwhile.
+
+        With `enforces_locks`, the locks work that the test's settings disable.
+        """
         moments = Moments()
 
         def hold(run: Run, step: Step, phase: Phase) -> Fault | None:
@@ -199,7 +223,7 @@ class Runs:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             await asyncio.gather(first, self._send(run, order[1]))
 
-        self.overlapped_runs.append(self._run(send, hold))
+        self.overlapped_runs.append(self._run(send, hold, enforces_locks=enforces_locks))
         return self.overlapped_runs[-1]
 
     def killed(self, commit: int) -> Run:
@@ -222,16 +246,22 @@ class Runs:
         self,
         send: Callable[[Run], Coroutine[Any, Any, None]],
         choose_fault: Callable[[Run, Step, Phase], Fault | None],
+        *,
+        enforces_locks: bool = False,
     ) -> Run:
         sim, timeline = self._sim, self._sim.timeline
         self._reset()
         timeline.steps, timeline.executions = [], []
         run = Run(copy.copy(timeline))
+        self._probes.locks.begin_run(run.locks, is_enforced=enforces_locks)
+        fault_kinds = SQL_KINDS | {LOCK} if enforces_locks else SQL_KINDS
         self._send_watcher.sends = run.sends
 
         def inject(step: Step, phase: Phase, effect: Effect) -> Fault | None:
+            if phase == "after" and step.statements and not step.writes:
+                self._note_result(run, step, effect)
             is_first = timeline.executions[:1] == [step.execution]
-            if run.fault_step is not None or step.kind not in SQL_KINDS or not is_first:
+            if run.fault_step is not None or step.kind not in fault_kinds or not is_first:
                 return None
             if (fault := choose_fault(run, step, phase)) is not None:
                 run.fault_step = step
@@ -247,6 +277,12 @@ class Runs:
         timeline.steps, timeline.executions = [], []
         run.facts = self._read_facts()
         return run
+
+    def _note_result(self, run: Run, read: Step, effect: Effect) -> None:
+        sql = sql_of(read).lower()
+        may_be_stale = any(table in sql for table in self._written_tables)
+        if may_be_stale and (rows := self._probes.result_of(read, effect)) is not None:
+            run.results[read] = rows
 
     def _reset(self) -> None:
         sim = self._sim
@@ -279,12 +315,17 @@ class Runs:
 
     async def _send(self, run: Run, position: int) -> None:
         request, known = self._requests[position], len(run.timeline.executions)
+        run.requests.append(request)
         try:
             response = await self._client.request(request.method, "/", headers={applications.POSITION: str(position)})
             answer = Answer(response.status_code)
         except Exception as error:  # the application's own, which a real server turns into a 500
             is_hung = "TimeoutException" in error_types_of(error) and not run.timeline.executions[known].outcome
             answer = Answer(HUNG, "no response") if is_hung else Answer(500, _name_of(error))
+            if not is_hung:
+                self._origins.setdefault(run.timeline.executions[known], describe_origin(error))
+        if answer.status in (500, HUNG):
+            run.origins[run.timeline.executions[known]] = self._origins.get(run.timeline.executions[known], "")
         if answer.status >= 500 and not answer.error:
             answer = answer._replace(error=self._handled_errors.get(run.timeline.executions[known], ""))
         run.timeline.executions[known].payload = request.endpoint  # for the report; the real path may contain a token
@@ -293,6 +334,10 @@ class Runs:
 
     def _on_handled_error(self, error: BaseException) -> None:
         self._handled_errors.setdefault(self._sim.timeline.current_execution(), _name_of(error))
+        self._on_error_origin(describe_origin(error))
+
+    def _on_error_origin(self, sentence: str) -> None:
+        self._origins.setdefault(self._sim.timeline.current_execution(), sentence)
 
     def _read_facts(self) -> list[Fact]:
         with outside_user_code():

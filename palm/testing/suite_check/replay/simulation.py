@@ -36,7 +36,8 @@ from palm.testing.suite_check.databases.sqlite import SqliteCopy, name_of
 from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.confinement import Parent, deny_attach
-from palm.testing.suite_check.replay.findings import finding_of
+from palm.testing.suite_check.replay.findings import findings_of
+from palm.testing.suite_check.replay.probes import Probes
 from palm.testing.suite_check.replay.runs import Runs, writes_of
 from palm.testing.suite_check.replay.stand_ins import StandIns
 from palm.testing.suite_check.replay.verdicts import Judge
@@ -74,6 +75,7 @@ def check(
     sim = Simulation().__enter__()
     separate_thread_locals()  # those that fixtures have made since the warm-up, as for a `scoped_session`
     stand_ins = StandIns("" if postgres is None else postgres.url)
+    probes = Probes(sim.timeline)
     state = _Globals()
     gc.freeze()  # after the searches of the heap; a collection would copy all of the parent's memory
     state.watch(module for module in related_modules(()) if not is_test_module(module))
@@ -88,12 +90,12 @@ def check(
         parent.begin_run()
 
     start_s = math.floor(parent.forked_at_s) + 1  # after the times in all of the test's rows and tokens
-    runs = Runs(sim, requests, database, stand_ins, start_s, on_new_run)
+    runs = Runs(sim, requests, database, stand_ins, probes, start_s, on_new_run)
     sim.real_io.stop_following_calls()
     judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
     if not requests[1].writes and not any(map(writes_of, runs.serial_runs[-1].statements(0))):
         return Checked([], [])  # the second request is refused even if it comes first
-    found = {verdict.run: finding_of(verdict, requests, database) for verdict in list(judge.verdicts())}
+    found = findings_of(list(judge.verdicts()), requests, runs)
     about_sends = SendRules(runs, requests, found, is_strict=checks_all).findings()
     return Checked([*found.values(), *about_sends], judge.gaps)
 

@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
+from palm.sim.libraries.django import queries as django_orm
+from palm.sim.libraries.sqlalchemy import queries as sqlalchemy_orm
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.races import plausible_races
 from palm.sim.timeline.targets import is_transaction_control, targets_of
@@ -19,11 +21,17 @@ from palm.testing.checking.facts import Fact
 from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.suite_check.databases.rows import DELETED, NEW
 from palm.testing.suite_check.recording.requests import Request
+from palm.testing.suite_check.replay import repeats
+from palm.testing.suite_check.replay.locks.table import Lock, common_lock
+from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED
 from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
+from palm.testing.suite_check.replay.statements import bare_name, data_writes, tables_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
 
 RACE, BOTH_ACCEPTED, NEW_500 = "race", "double success", "new 500"
 HISTORY, OTHER_STATUS, DELETED_TWICE, LOST = "history race", "new status", "double deletion", "lost write"
+DISABLED_LOCK, IGNORED_INSERT = "disabled lock", "ignored duplicate"
+RENAMED_TWICE, MERGED = "repeated rename", "merged double click"
 ERRORS = (RACE, BOTH_ACCEPTED, NEW_500)
 """The kinds of error, in the order of the report. The other kinds are questions."""
 
@@ -49,12 +57,34 @@ class Verdict(NamedTuple):
     Attributes:
         expected: The answers of the serial order that is nearest.
         difference: The rows by which the run differs from that order.
+        lock: The disabled lock that would have prevented the outcome.
+        original: The first verdict on the overlap, if a closer look has replaced it with this one.
     """
 
     kind: str
     run: Run
     expected: dict[int, Answer]
     difference: Difference
+    lock: Lock | None = None
+    original: Verdict | None = None
+
+    @property
+    def is_error(self) -> bool:
+        return self.kind in ERRORS
+
+    @property
+    def rank(self) -> int:
+        return ERRORS.index(self.kind) if self.is_error else len(ERRORS)
+
+    @property
+    def tables(self) -> list[str]:
+        return sorted({fact.place for fact in self.difference.missing + self.difference.extra})
+
+    @property
+    def is_locked_out(self) -> bool:
+        """Whether SQLite has refused to let a transaction write, because it began by reading."""
+        outcomes = (step.outcome for step in self.run.timeline.steps if step.kind == "sqlite")
+        return self.kind == NEW_500 and any(outcome.endswith(DATABASE_IS_LOCKED) for outcome in outcomes)
 
 
 class _Serial(NamedTuple):
@@ -78,6 +108,7 @@ class Judge:
         self._masks = Masks([])
         self._twins: list[list[list[Fact]]] = []
         self._is_confirmed = False
+        self._with_locks: dict[tuple[Order, Moment], tuple[Run, Verdict | None]] = {}
         first = runs.serial((0, 1))
         for position in (0, 1) if self._is_pair else (0,):
             _compare_with_test(requests[position], first, position)
@@ -95,7 +126,8 @@ class Judge:
                 if run.fault_step is None:
                     self._note_gap("its statements vary from run to run, so some overlaps were not tried")
                 elif (verdict := self._judge_overlap(run)) is not None:
-                    yield verdict
+                    for final in self._retry_with_locks(self._excuse(verdict), order, moment, hold_ns):
+                        yield final._replace(original=verdict)
         if not self._is_pair:
             yield from self._try_kills()
 
@@ -185,6 +217,63 @@ class Judge:
         if text not in self.gaps:
             self.gaps.append(text)
 
+    # -- errors that are only questions -------------------------------------------------------------------------------
+
+    def _excuse(self, verdict: Verdict) -> Verdict:
+        """Turn an error into a question if the application probably intends the outcome."""
+        if verdict.kind not in (RACE, BOTH_ACCEPTED):
+            return verdict
+        run, gap, kind = verdict.run, verdict.difference, verdict.kind
+        tables = self._runs.database.tables
+        logs = _log_tables(tables)
+        if kind == RACE and repeats.has_only_spare_rows(gap, logs):
+            kind = self._kind_of(run, Difference(Counter(), Counter())) or HISTORY
+            if kind not in ERRORS:
+                return verdict._replace(kind=HISTORY)
+        if kind == BOTH_ACCEPTED and repeats.has_only_ignored_insert(run):
+            return verdict._replace(kind=IGNORED_INSERT)
+        first, second = self._requests
+        is_repeated = (first.method, first.path, first.body) == (second.method, second.path, second.body)
+        if not is_repeated or any(answer.status >= 400 for answer in run.answers.values()):
+            return verdict
+        if kind == BOTH_ACCEPTED and repeats.is_rename(first, self._serial_runs[0, 1], tables, self._history | logs):
+            return verdict._replace(kind=RENAMED_TWICE)
+        from_one = (self._difference(run.facts, self._serial(order).facts) for order in ((0,), (1,)))
+        counts_once = not any(self._without_history(each).size for each in from_one)
+        if counts_once and repeats.is_merged_by_constraint(run, self._without_history(gap), self._history):
+            return verdict._replace(kind=MERGED)
+        return verdict
+
+    def _retry_with_locks(self, verdict: Verdict, order: Order, moment: Moment, hold_ns: int) -> list[Verdict]:
+        """If both requests took a disabled lock, return the errors that remain once it works, or else a question."""
+        lock = _lock_around_write(verdict.run) if verdict.is_error else None
+        if lock is None:
+            return [verdict]
+        # Only a wait right before the lock shows whether a request uses values that it read earlier.
+        attempts = [(order, moment)]
+        for other_order, serial in self._serial_runs.items():
+            attempts += [(other_order, before_lock) for before_lock in _moments_of_locks(serial, lock.name)]
+        for attempt in attempts:
+            if attempt not in self._with_locks:
+                run = self._runs.overlapped(*attempt, hold_ns, enforces_locks=True)
+                self._with_locks[attempt] = run, self._error_despite_locks(run)
+        runs, errors = zip(*(self._with_locks[attempt] for attempt in attempts), strict=True)
+        if runs[0].fault_step is None or any(taken.is_void for run in runs for taken in run.locks):
+            return [verdict]
+        return list(filter(None, errors)) or [verdict._replace(kind=DISABLED_LOCK, lock=lock)]
+
+    def _error_despite_locks(self, run: Run) -> Verdict | None:
+        history = set(map(bare_name, self._history))
+        for denied in (lock for lock in run.locks if lock.is_denied):
+            has_given_up = all(tables_of(write) <= history for write in data_writes(denied.call))
+            # It may give up with any status. But a key that nobody deletes may be a value, whose absence crashed it.
+            is_released = any(denied.excludes(holder) and not holder.is_held for holder in run.locks)
+            denied.is_void |= denied.call in run.origins and not is_released
+            if has_given_up:
+                return None
+        verdict = None if run.fault_step is None else self._judge_overlap(run)
+        return verdict if verdict is not None and self._excuse(verdict).is_error else None
+
     # -- kills --------------------------------------------------------------------------------------------------------
 
     def _try_kills(self) -> Iterator[Verdict]:
@@ -263,6 +352,28 @@ def _compare_with_test(request: Request, run: Run, turn: int) -> None:
         raise ReplayDiffers(f"its replay did not `{min(missing)}`, as it did in the test")
     if not request.is_refused and not any(map(Commits().is_commit, statements)):
         raise ReplayDiffers("its replay committed nothing, perhaps because the test has patched `commit`")
+
+
+def _lock_around_write(run: Run) -> Lock | None:
+    """Return a disabled lock that both requests took, and that the held one had at its next write."""
+    assert run.fault_step is not None, "the first request was held"
+    held = run.timeline.executions[0]
+    next_write = [step for step in data_writes(held) if step.index >= run.fault_step.index][:1]
+    return common_lock([lock for lock in run.locks if lock.call is not held or all(map(lock.covers, next_write))])
+
+
+def _moments_of_locks(serial: Run, name: str) -> list[Moment]:
+    first = serial.timeline.executions[0]
+    steps = [lock.step for lock in serial.locks if lock.call is first and lock.name == name]
+    moments = zip(steps, map(Moments().of, steps), strict=True)
+    return [moment for step, moment in moments if step is not first.effects[0] and moment.repetition < 2]
+
+
+def _log_tables(tables: Collection[str]) -> set[str]:
+    """Return the tables of models such as `ActivityLog`. Only the class tells `activitylog` from `catalog`."""
+    models = django_orm.model_names() | sqlalchemy_orm.model_names()
+    logs = {bare_name(table) for table, model in models.items() if model.endswith("Log")}
+    return {table for table in tables if bare_name(table) in logs}
 
 
 def _has_broken_reference(ours: Outcome, theirs: Outcome) -> bool:
