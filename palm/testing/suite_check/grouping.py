@@ -51,6 +51,8 @@ def _is_same_race(first: Occurrence, second: Occurrence) -> bool:
     (finding, result), (other, other_result) = first, second
     if not finding.racing_lines:
         return False
+    if finding.conflict and finding.conflict == other.conflict:
+        return True
     if result is other_result:
         return finding.racing_lines[:1] == other.racing_lines[:1]
     return (finding.cause, finding.racing_lines) == (other.cause, other.racing_lines)

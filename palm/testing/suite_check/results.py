@@ -33,6 +33,7 @@ class Finding(Struct):
         racing_lines: The files and lines that the report blames for the read and the write, if they are known.
         outcome: The part of `lines` that says what went wrong. The report shows only this part if another finding has
             explained the same race.
+        conflict: The table, and the lines of the stale read and of the other request's write, if they are known.
         former_ids: The ids under which 0.12.0 accepted the finding, and which therefore still do.
     """
 
@@ -46,6 +47,7 @@ class Finding(Struct):
     racing_lines: list[tuple[str, int]] = field(default_factory=list)
     outcome: list[str] = field(default_factory=list)
     former_ids: list[str] = field(default_factory=list)
+    conflict: str = ""
 
     @property
     def id(self) -> str:

@@ -57,7 +57,7 @@ _DJANGO = _Words(
     savepoint="a `transaction.atomic()` of its own",
     compute='`F()`, as in `filter(n__gt=0).update(n=F("n") - 1)`',
     claim="`filter(...)` on the old state, then `update()` or `delete()`",
-    row_count="the row count that it returns",
+    row_count="its row count",
     constraint="`UniqueConstraint`",
     violation="`IntegrityError`",
     own_columns="with `save(update_fields=[...])`",
@@ -147,14 +147,16 @@ def _flaw_of_lock(verdict: Verdict, race: Race, words: _Words) -> str:
             f"{subject} does not cover rows that do not exist yet. Lock their parent row before this read, or let a "
             f"unique constraint ({words.constraint}) reject the second row."
         )
-    if lock.step.index > race.read.index:
+    if not any(map(lock.excludes, locks)):
+        return f"{subject} does not keep the other request out. Both must take the same lock before they read or write."
+    if lock.step.index > race.read.index and not verdict.is_locked_out:  # or else no value is known to be stale
         return f"{subject} is taken after this read. Take it earlier, or use and check only values read {words.reread}."
     if not lock.covers(race.write) or lock.ends_before_commit():
         remedy = (
             "Keep the read and the write in one transaction" if lock.reason == ROW else "Release it after the commit"
         )
         return f"{subject} ends before the write is committed. {remedy}."
-    return f"{subject} does not keep the other request out. Both must take the same lock before they read or write."
+    return f"{subject} does not cover all that the requests read and write. Take it before their first statement."
 
 
 def _is_meant_for(lock: Lock, race: Race) -> bool:
@@ -200,9 +202,12 @@ def _advise_on_race(verdict: Verdict, race: Race | None, words: _Words) -> str:
         return f"Make the writes in one transaction, and begin it by locking a row that both use ({words.lock})."
     own_writes = [step for step in data_writes(race.call) if tables_of(step) & tables_of(race.rival)]
     if missed := next(filter(statements.has_matched_nothing, own_writes), None):
+        subject = f"The {verb_of(missed)} at {location(missed.cited_line) or cite(missed)} matched no row"
+        if any(answer.status >= 400 for answer in verdict.run.answers.values()):
+            return f"{subject}, but the earlier writes remained. Move that conditional write before them, or {lock}."
         return (
-            f"The {verb_of(missed)} at {cite(missed)} matched no row, but the request continued. Claim the row with "
-            f"that write before any other, and stop if {words.row_count} is 0. Or {lock}."
+            f"{subject}, but the request continued. Claim the row with that write before any other, and stop if "
+            f"{words.row_count} is 0. Or {lock}."
         )
     if _is_computed_in_sql(race.write) and is_on_one_table(race):
         return f"The check used a stale value. Make it a condition of the UPDATE and test {words.row_count}, or {lock}."

@@ -25,7 +25,7 @@ from palm.testing.suite_check.replay.former_ids import former_ids
 from palm.testing.suite_check.replay.redaction import Redaction
 from palm.testing.suite_check.replay.runs import Answer, Run, Runs, writes_of
 from palm.testing.suite_check.replay.server_errors import describe_stack
-from palm.testing.suite_check.replay.statements import has_failed, is_insert
+from palm.testing.suite_check.replay.statements import has_failed, is_insert, tables_of
 from palm.testing.suite_check.replay.verdicts import LOST, Verdict
 from palm.testing.suite_check.results import Finding
 
@@ -72,7 +72,12 @@ def _finding_of(verdict: Verdict, race: Race | None, requests: Sequence[Request]
         insert_line=None if insert is None else (insert.file, insert.line),
         racing_lines=[(line.file, line.line) for line in racing_lines],
         outcome=outcome,
+        conflict=_conflict_of(race) if race is not None and racing_lines else "",
     )
+
+
+def _conflict_of(race: Race) -> str:
+    return repr((sorted(tables_of(race.rival)), parting_lines(race._replace(write=race.rival))))
 
 
 def _describe_last_step(call: Execution) -> str:
@@ -163,7 +168,9 @@ def _describe_race(race: Race) -> list[str]:
     rival_line = parting_lines(race._replace(write=race.rival))[1]
     read, write = _cite_at(read_line, race.read), _cite_at(write_line, race.write)
     is_one_endpoint = race.call.payload == race.other.payload
-    if is_one_endpoint and write_line == rival_line:
+    if is_one_endpoint and write_line == rival_line and read == write:
+        sentences = [f"Both read before either wrote, within {read}."]
+    elif is_one_endpoint and write_line == rival_line:
         sentences = [f"Both read at {read} before either wrote at {write}."]
     else:
         first, second = ("One request", "the other") if is_one_endpoint else (race.call.payload, race.other.payload)
@@ -183,7 +190,7 @@ def _cite_at(line: SourceLine | None, step: Step) -> str:
 
 def _describe_calls(noun: str, line: SourceLine | None, step: Step) -> list[str]:
     """List the lines below the cited one, because the fix may belong in any of them."""
-    lines = step.lines
+    lines = list(dict.fromkeys(step.lines))
     inner = lines[lines.index(line) + 1 :] if line in lines else ()
     return [f"The {noun} goes through {', '.join(map(location, inner))}."] if inner else []
 

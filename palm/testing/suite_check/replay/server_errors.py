@@ -33,7 +33,8 @@ def describe_origin(error: BaseException) -> str:
 
 
 def describe_stack(lines: Sequence[SourceLine]) -> str:
-    return ", called from ".join(map(location, lines[::-1][: MAX_NAMED_CALLERS + 1]))
+    innermost_first = list(dict.fromkeys(reversed(lines)))
+    return ", called from ".join(map(location, innermost_first[: MAX_NAMED_CALLERS + 1]))
 
 
 def on_own_errors(report: Callable[[str], None]) -> None:
