@@ -104,6 +104,17 @@ def watch_statements(on_statement: OnPostgres, psycopg: Any) -> None:
     def before(cursor: Any, statement: Any) -> None:
         on_statement(cursor.connection, statement, partial(query, cursor.connection), False)
 
+    def before_end(sql: str, connection: Any, _: object) -> None:
+        on_statement(connection, sql, partial(query, connection), False)
+
+    def before_exit(transaction: Any, error_type: object) -> None:
+        before_end("ROLLBACK" if error_type or transaction.force_rollback else "COMMIT", transaction.connection, None)
+
+    for kind in (psycopg.Connection, psycopg.AsyncConnection):
+        for name in ("commit", "rollback"):
+            setattr(kind, name, calling_first(partial(before_end, name), getattr(kind, name)))
+    for kind, name in ((psycopg.Transaction, "__exit__"), (psycopg.AsyncTransaction, "__aexit__")):
+        setattr(kind, name, calling_first(before_exit, getattr(kind, name)))
     for kind in (psycopg.Cursor, psycopg.AsyncCursor):
         for name in ("execute", "executemany", "copy"):
             setattr(kind, name, calling_first(before, getattr(kind, name)))

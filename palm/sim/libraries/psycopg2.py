@@ -64,7 +64,12 @@ def watch_statements(on_statement: OnPostgres, psycopg2: Any) -> None:
     def before(cursor: Any, statement: Any) -> None:
         on_statement(cursor.connection, statement, partial(query, cursor.connection), not cursor.connection.autocommit)
 
+    def before_end(sql: str, connection: Any, _: object) -> None:
+        on_statement(connection, sql, partial(query, connection), False)
+
     watching = _connection_class(partial(calling_first, before), ("execute", "executemany", "copy_expert"))
+    for name in ("commit", "rollback"):
+        setattr(watching, name, calling_first(partial(before_end, name), getattr(watching, name)))
     psycopg2._connect = partial(_connect_as, watching, psycopg2._connect)
 
 

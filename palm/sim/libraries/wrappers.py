@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache, wraps
@@ -28,7 +29,7 @@ def loaded_class(module: str, name: str) -> type | None:
 
 
 def calling_first(on_statement: Callable[[Any, Any], None], real: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a cursor's method. If that is async, `on_statement` runs when it is called, just before it is awaited."""
+    """Wrap a driver's method, so that `on_statement` first receives the object and the first argument."""
 
     @wraps(real)
     def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
@@ -36,7 +37,12 @@ def calling_first(on_statement: Callable[[Any, Any], None], real: Callable[..., 
         on_statement(cursor, statement_among(args, options))
         return real(cursor, *args, **options)
 
-    return method
+    @wraps(real)
+    async def async_method(*args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        return await method(*args, **options)
+
+    return async_method if inspect.iscoroutinefunction(real) else method
 
 
 def statement_among(args: tuple[Any, ...], options: dict[str, Any]) -> Any:

@@ -11,7 +11,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from palm.errors import HarnessError
 from palm.sim.services.postgres import server as postgres
@@ -25,9 +25,10 @@ from palm.testing.suite_check.recording.clients import Clients
 from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request, Write
+from palm.testing.suite_check.recording.unflushed import Unflushed
 from palm.testing.suite_check.replay import simulation
 from palm.testing.suite_check.replay.confinement import Parent
-from palm.testing.suite_check.results import BUDGET_SPENT, Checked, NotChecked, ReplayDiffers, Result
+from palm.testing.suite_check.results import BUDGET_SPENT, Checked, NotChecked, ReplayDiffers, Result, RolledBack
 
 MAX_KINDS = 8
 """How many kinds of request are checked for one endpoint."""
@@ -43,14 +44,14 @@ PAIRS_SHARE = 0.5
 """Pairs are tried only while less than this share of the budget is spent, so that the rest goes to new endpoints."""
 MIN_NEW_MODULES = 30
 """How many modules must have been imported for another warm-up to pay."""
+_LATE_FIELDS = ("status", "route", "is_route_new", "view", "mutations", "body", "tests_writes", "endings")
+"""The attributes of a request that a snapshot from before it lacks, apart from its writes."""
 
 
 class _Job(NamedTuple):
     """A child's input, beside its own memory. It may have been forked before the request's status was known."""
 
-    status: int
-    route: str
-    body: bytes
+    late_fields: dict[str, Any]
     writes: list[Write]
     database: DatabaseCopy
     postgres: postgres.PostgresServer | None
@@ -80,7 +81,9 @@ class Scheduler:
         self._recorder = Recorder(self._on_request_begin, self._on_request_end)
         self._recorder.is_on = False
         self._drivers = Drivers(self._recorder)
-        when_imported(Clients(self._recorder).hooks | self._drivers.hooks, ignored=(AttributeError,))
+        self._unflushed = Unflushed(self._recorder)
+        hooks = Clients(self._recorder).hooks | self._drivers.hooks | self._unflushed.hooks
+        when_imported(hooks, ignored=(AttributeError,))
         self._test = ""
         self._previous: Request | None = None
         self._last_seats = LastSeats()
@@ -108,6 +111,7 @@ class Scheduler:
 
     def end_test(self) -> None:
         """Run the replays that the test has given rise to."""
+        self._recorder.wait_for_servers()
         for result in self._unchecked:
             self._ledger.add(result)
         pending, self._pending, self._unchecked, self._previous = self._pending, [], [], None
@@ -131,6 +135,9 @@ class Scheduler:
     # -- during a test ------------------------------------------------------------------------------------------------
 
     def _on_request_begin(self, request: Request) -> None:
+        if request.problem:
+            return
+        self._unflushed.begin_request()
         self._last_seats.prepare(request)
         # A request can use up what its replay needs, such as a nonce in memory or the values of a mock. A snapshot from
         # before it has that, but is only the second choice: its caches are cold.
@@ -140,6 +147,7 @@ class Scheduler:
             self._early_child = self._fork([request])
 
     def _on_request_end(self, request: Request) -> None:
+        self._unflushed.end_request()
         early_child, self._early_child = self._early_child, None
         if request.writes and request.status == 500:
             request.problem = request.problem or "it failed in the test"
@@ -169,15 +177,17 @@ class Scheduler:
 
     def _plan_single(self, request: Request) -> _Pending | None:
         # After a refused request, keep the early forks for one that the application accepts.
-        if not request.is_refused:
+        if request.mutations:  # the next one at this path may be another endpoint
+            self._early_forks_left[request.shape] = MAX_EARLY_FORKS
+        elif not request.is_refused:
             self._early_forks_left[request.shape] = 0
-        claim = request.endpoint, request.kind
+        claim = request.endpoint_key, request.kind
         if not self._ledger.claim(*claim):
             return None
         if self._spent_share >= 1:
             self._note_unchecked(request, BUDGET_SPENT)
             return None
-        if self._ledger.count_claims(request.endpoint) > MAX_KINDS:
+        if self._ledger.count_claims(request.endpoint_key) > MAX_KINDS:
             self._note_unchecked(request, f"only its first {MAX_KINDS} kinds of request are replayed")
             return None
         return self._add_pending([request], claim)
@@ -189,14 +199,14 @@ class Scheduler:
         # Pairs are too many to try them all, and those that write to a common table are the likeliest to race.
         if {write.table for write in previous.writes}.isdisjoint(write.table for write in request.writes):
             return
-        claim = f"before {request.endpoint}", previous.endpoint
+        claim = f"before {request.endpoint_key}", previous.endpoint_key
         if self._ledger.claim(*claim):
             if self._spent_share < PAIRS_SHARE and self._ledger.count_claims(claim[0]) <= MAX_PAIRS:
                 self._add_pending([previous, request], claim)
             else:
                 is_spent = self._spent_share >= PAIRS_SHARE
                 reason = BUDGET_SPENT if is_spent else f"an endpoint has at most {MAX_PAIRS} pairs"
-                self._unchecked.append(Result(self._test, [previous.endpoint, request.endpoint], reason=reason))
+                self._unchecked.append(self._result_for([previous, request], reason=reason))
 
     def _plan_last_seat(self, winner: Request, loser: Request) -> None:
         pair, claim = [winner, loser], (f"refused {loser.endpoint_key}", self._test)
@@ -223,7 +233,8 @@ class Scheduler:
     def _result_for(self, requests: list[Request], reason: str = "") -> Result:
         last, endpoints = requests[-1], [request.endpoint for request in requests]
         has_written = bool(requests[0].writes or last.problem)
-        return Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason)
+        views = [request.view for request in requests]
+        return Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason, views=views)
 
     # -- in a child ---------------------------------------------------------------------------------------------------
 
@@ -232,7 +243,7 @@ class Scheduler:
 
     def _replay(self, requests: list[Request], job: _Job, parent: Parent) -> Checked:
         self._recorder.is_on = False
-        last = replace(requests[-1], status=job.status, route=job.route, body=job.body, writes=job.writes)
+        last = replace(requests[-1], writes=job.writes, **job.late_fields)
         both = [requests[0], last] if len(requests) == 2 else [last, last]
         return simulation.check(both, job.database, job.postgres, self._drivers, parent, checks_all=self._checks_all)
 
@@ -245,9 +256,14 @@ class Scheduler:
             if self._spent_share >= 1:
                 raise NotChecked(BUDGET_SPENT)
             result.findings, result.gaps = self._run_children(replay)
+        except RolledBack:
+            result.has_written, result.is_rolled_back = False, True
+            if replay.requests[0].endings != {"ROLLBACK"}:  # another request of this kind may keep its writes
+                self._allow_retry(replay)
         except NotChecked as error:
             result.reason = str(error)
-            self._on_failure(replay, error)
+            if isinstance(error, ReplayDiffers):
+                self._allow_retry(replay)
         except Exception as error:  # a full disk, or a fixture that forbids sockets, must not end the test run
             result.reason = f"the replay failed: {type(error).__name__}: {error}"
         result.cpu_s = sum(child.cpu_s for child in replay.children)
@@ -257,7 +273,7 @@ class Scheduler:
     def _run_children(self, replay: _Pending) -> Checked:
         first, last = replay.requests[0], replay.requests[-1]
         server = _postgres_server() if isinstance(first.copies[0], PostgresCopy) else None
-        job = _Job(last.status, last.route, last.body, last.writes, first.copies[0], server)
+        job = _Job({name: getattr(last, name) for name in _LATE_FIELDS}, last.writes, first.copies[0], server)
         late_child, *early_children = replay.children
         late_job = job._replace(database=replay.database or job.database)
         if len(first.copies) > 1 and first is last:
@@ -265,15 +281,14 @@ class Scheduler:
             late_job = job._replace(database=first.copies[1], writes=last.writes[1:])
         try:
             return late_child.run(late_job)
-        except ReplayDiffers:
+        except (ReplayDiffers, RolledBack):
             if not early_children:
                 raise
             return early_children[0].run(job)
 
-    def _on_failure(self, replay: _Pending, error: NotChecked) -> None:
+    def _allow_retry(self, replay: _Pending) -> None:
         self._failures[replay.claim] += 1
-        is_worth_retrying = isinstance(error, ReplayDiffers) and len(replay.requests) == 1
-        if is_worth_retrying and self._failures[replay.claim] < MAX_ATTEMPTS:
+        if len(replay.requests) == 1 and self._failures[replay.claim] < MAX_ATTEMPTS:
             self._ledger.release(*replay.claim)
             self._early_forks_left[replay.requests[0].shape] = MAX_EARLY_FORKS
 

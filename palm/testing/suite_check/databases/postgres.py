@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from palm.errors import HarnessError
+from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.sql import rewrite
 from palm.testing.checking.inspector import Inspector
 from palm.testing.suite_check.databases import postgres_catalog
+from palm.testing.suite_check.databases.edits import postgres_literal, postgres_statements
 from palm.testing.suite_check.databases.rows import (
     KEY_GAP,
     MAX_DATABASE_BYTES,
@@ -121,11 +123,13 @@ class PostgresCopy:
         self._contents = contents
         self._later: tuple[PostgresCopy, Collection[str]] | None = None
         self.tables: dict[str, Table] = {}
+        self.edits: list[RowEdit] = []
         self._rows: dict[str, list[str]] = {}
 
     def with_new_rows(self, later: PostgresCopy, skipped_tables: Collection[str]) -> PostgresCopy:
         merged = PostgresCopy(self._schema, self._contents)
         merged._later = later, skipped_tables
+        merged.edits = self.edits
         return merged
 
     def open(self, sim: Simulation) -> None:
@@ -136,7 +140,8 @@ class PostgresCopy:
         self._query(f"ALTER DATABASE {NAME} SET search_path = {search_path}; SET search_path = {search_path}")
         self._create_schema()
         self._query("SET session_replication_role = replica")  # which switches off triggers and foreign keys
-        self._restore_script = self._script_for_rows()
+        edits = [sql for edit in self.edits for sql in postgres_statements(edit)]
+        self._restore_script = ";".join([self._script_for_rows(), *edits])
         if self._later is not None:
             later, skipped_tables = self._later
             self._restore_script += f";{later._script_for_new_rows(skipped_tables)}"
@@ -192,19 +197,15 @@ class PostgresCopy:
     def _inserts(self) -> Iterator[tuple[_TableDefinition, str]]:
         for table, rows in zip(self._schema.tables, json.loads(self._contents), strict=False):
             if rows is not None:
-                source = f"unnest({_literal(rows)}::{table.name}[])"
+                source = f"unnest({postgres_literal(rows)}::{table.name}[])"
                 yield table, f"INSERT INTO {table.name} ({table.columns}) SELECT {table.columns} FROM {source}"
 
     def _sequence_positions(self) -> Iterator[str]:
         positions = json.loads(self._contents)[len(self._schema.tables) :]
         for name, position in zip(self._schema.sequences, positions, strict=True):
-            yield f"SELECT setval({_literal(name)}, {position})"
+            yield f"SELECT setval({postgres_literal(name)}, {position})"
 
     def _read(self) -> dict[str, list[str]]:
         values = [f"to_json(ARRAY(SELECT to_json(palm_row.*)::text FROM ONLY {name} palm_row))" for name in self.tables]
         [rows] = self._query(f"SELECT to_json(ARRAY[{', '.join(values)}]::json[])")
         return dict(zip(self.tables, json.loads(rows), strict=True))
-
-
-def _literal(text: str) -> str:
-    return "'{}'".format(text.replace("'", "''"))

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
+from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
 from palm.testing.checking.facts import MARK, Fact, parse
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ class DatabaseCopy(Protocol):
 
     tables: dict[str, Table]
     """Available once the copy has been opened."""
+    edits: list[RowEdit]
+    """The changes that the test had not flushed, which `open` adds."""
 
     def with_new_rows(self, later: Self, skipped_tables: Collection[str]) -> Self:
         """Return a copy that also has those rows of `later` whose primary keys are new."""

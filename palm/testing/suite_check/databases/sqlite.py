@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
 from palm.sim.user_code.filesystem.sqlite import path_of
+from palm.testing.suite_check.databases.edits import sqlite_statement
 from palm.testing.suite_check.databases.rows import (
     KEY_GAP,
     MAX_DATABASE_BYTES,
@@ -61,6 +63,7 @@ class SqliteCopy:
         self.name = name
         self.path = Path()
         self.tables: dict[str, Table] = {}
+        self.edits: list[RowEdit] = []
         self._data = data
         self._later: tuple[bytes, Collection[str]] | None = None
         self._columns: dict[str, list[str]] = {}
@@ -90,6 +93,7 @@ class SqliteCopy:
     def with_new_rows(self, later: SqliteCopy, skipped_tables: Collection[str]) -> SqliteCopy:
         merged = SqliteCopy(self.name, self._data)
         merged._later = later._data, skipped_tables
+        merged.edits = self.edits
         return merged
 
     def open(self, sim: Simulation) -> None:
@@ -102,6 +106,9 @@ class SqliteCopy:
                 # The layout of a full-text index depends on the order of its writes.
                 if not f"{name}_".startswith(virtual):
                     self._add_table(database, name)
+            with database:
+                for edit in self.edits:
+                    database.execute(*sqlite_statement(edit))
             if self._later is not None:
                 self._add_new_rows(database, *self._later)
             self._rows = self._read(database)

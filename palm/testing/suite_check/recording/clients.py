@@ -1,86 +1,83 @@
-"""Records requests at the point where a test client calls the application.
+"""Records each request at the first point where it can be seen on its way into the application.
 
-The client itself stays, because tests depend on its `force_login`, `response.context` and the like.
+For a known test client, that is its call of the application, so a replay includes the middleware around the framework.
+Any other request, such as one to a server in a thread, is recorded when it enters Django, Flask or Starlette. The
+clients themselves stay, because tests depend on their `force_login`, `response.context` and the like.
 """
 
 from __future__ import annotations
 
 import copy
-import io
-import re
-from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import replace
-from functools import wraps
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
 from typing import Any
 
+from palm.sim.libraries import flask, starlette, web
+from palm.sim.libraries.django import ninja
+from palm.sim.libraries.django import web as django
 from palm.sim.user_code.patching.imports import Hook
+from palm.testing.suite_check.recording.bodies import ResponseBody, add_to_body, record_input
+from palm.testing.suite_check.recording.endpoints import Endpoints, view_name
 from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request
 
-MAX_BODY_BYTES = 32 << 20
-
-_CLIENTS_OWN_KEYS = frozenset(
-    {"wsgi.input", "wsgi.errors", "werkzeug.request", "werkzeug.debug.preserve_context", "flask._preserve_context"}
-)
-"""The entries of a WSGI environment that belong to one call, or make Flask keep its context for the test."""
-_NAMED_GROUP = re.compile(r"\(\?P<(\w+)>(?:\[[^\]]*\]|\([^()]*\)|[^()])*\)")
-_CONVERTER = re.compile(r"<[^<>]+:(\w+)>")
+_CLIENTS_OWN_KEYS = frozenset({"wsgi.input", "wsgi.errors", *flask.OWN_KEYS})
+_NINJAS_CLIENT = "django-ninja's test client skips the middleware and `ATOMIC_REQUESTS`; use Django's client"
 
 
 class Clients:
-    """The hooks for the test clients of Django, Werkzeug, Starlette and httpx."""
+    """The hooks in the test clients and the frameworks."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
         self._running_lifespans = 0
+        wsgi, asgi = (partial(self._wrap, record) for record in (self._record_wsgi, self._record_asgi))
+        wsgi_entry, asgi_entry = (partial(wrap, is_client_known=False) for wrap in (wsgi, asgi))
         self.hooks: dict[str, Hook] = {
             "django.test.client": self._patch_django,
             "werkzeug.test": self._patch_werkzeug,
-            "werkzeug.routing": self._patch_werkzeug_routing,
-            "starlette.testclient": self._patch_starlette,
+            "webtest.lint": partial(web.wrap_webtest, wsgi),
+            "starlette.testclient": partial(starlette.wrap_test_client, asgi),
+            "httpx": partial(web.wrap_httpx, wsgi, asgi),
+            "httpx2": partial(web.wrap_httpx, wsgi, asgi),
+            "django.core.handlers.wsgi": partial(web.wrap_calls, wsgi_entry, "WSGIHandler"),
+            "django.core.handlers.asgi": partial(web.wrap_calls, asgi_entry, "ASGIHandler"),
+            "flask.app": partial(web.wrap_calls, wsgi_entry, "Flask"),
+            "starlette.applications": partial(web.wrap_calls, asgi_entry, "Starlette"),
             "starlette.routing": self._patch_lifespan,
-            "httpx": self._patch_httpx,
-            "httpx2": self._patch_httpx,
+            "ninja.operation": partial(ninja.wrap_views, self._around_ninja_view),
+            **Endpoints(recorder).hooks,
         }
+
+    def _wrap(self, record: Callable[..., Any], app: Any, call: Any, *, is_client_known: bool = True) -> Any:
+        can_record = self._recorder.can_record if is_client_known else self._recorder.can_record_unknown_client
+        return partial(record, app, call, is_client_known) if can_record else call
 
     # -- WSGI ---------------------------------------------------------------------------------------------------------
 
-    def _patch_django(self, module: Any) -> None:
-        real, real_async = module.ClientHandler.__call__, module.AsyncClientHandler.__call__
+    def _record_wsgi(self, app: Any, call: Any, is_client_known: bool, environ: Any, start_response: Any) -> Any:
+        __tracebackhide__ = True
+        request = self._wsgi_request(app, environ)
+        request.is_client_known = is_client_known
+        has_started = False
 
-        @wraps(real)
-        def call(handler: Any, environ: dict[str, Any]) -> Any:
-            __tracebackhide__ = True
-            if not self._recorder.can_record:
-                return real(handler, environ)
-            request = self._wsgi_request(handler, environ)
-            with self._recorder.recording(request):
-                response = real(handler, environ)
-                self._note_django_response(request, response, "wsgi_request")
-            return response
+        def start_and_record(status: str, *args: Any, **options: Any) -> Any:
+            nonlocal has_started
+            has_started = True
+            with self._recorder.guarded(request):
+                request.status = int(status[:3])
+            return start_response(status, *args, **options)
 
-        @wraps(real_async)
-        async def call_async(handler: Any, scope: dict[str, Any]) -> Any:
-            __tracebackhide__ = True
-            if not self._recorder.can_record:
-                return await real_async(handler, scope)
-            request = Request(scope["method"], scope["path"], handler, dict(scope), is_asgi=True)
-            self._read_body(request, request.context.pop("_body_file", None))
-            with self._recorder.recording(request):
-                response = await real_async(handler, scope)
-                self._note_django_response(request, response, "asgi_request")
-            return response
-
-        module.ClientHandler.__call__, module.AsyncClientHandler.__call__ = call, call_async
-
-    def _note_django_response(self, request: Request, response: Any, attribute: str) -> None:
-        with self._recorder.guarded(request):
-            request.status = response.status_code
-            request.app = copy.copy(request.app)  # the test may authenticate as another user for its next request
-            if match := getattr(response, attribute).resolver_match:
-                request.route = _readable_django_route(match.route)
-            if response.streaming and not getattr(response, "is_async", False):
-                response.streaming_content = _Body(response.streaming_content, request, self._recorder)
+        with self._recorder.recording(request):
+            body = call(environ, start_and_record)
+            if has_started and not isinstance(body, Iterator):  # a test may look at the response that Django returns
+                self._watch_django_stream(request, body)
+                return body
+            watched = ResponseBody(body, request, self._recorder)
+            if not has_started:
+                watched.read_ahead(request)
+            return watched
 
     def _patch_werkzeug(self, module: Any) -> None:
         real = module.run_wsgi_app
@@ -96,66 +93,51 @@ class Clients:
                 with self._recorder.guarded(request):
                     request.status = int(response[1][:3])
                     if isinstance(response[0], Iterator):  # a buffered body is a list
-                        response = _Body(response[0], request, self._recorder), *response[1:]
+                        response = ResponseBody(response[0], request, self._recorder), *response[1:]
             return response
 
         module.run_wsgi_app = run_wsgi_app
-
-    def _patch_werkzeug_routing(self, module: Any) -> None:
-        """Observe the application's own match. Matching again would run its converters, which may query a database."""
-        real = module.MapAdapter.match
-
-        @wraps(real)
-        def match(adapter: Any, *args: Any, **options: Any) -> Any:
-            found = real(adapter, *args, **options)
-            request = self._recorder.current
-            if request is not None and not request.route and isinstance(found[0], module.Rule):
-                request.route = adapter.script_name.rstrip("/") + _CONVERTER.sub(r"<\1>", found[0].rule)
-            return found
-
-        module.MapAdapter.match = match
 
     def _wsgi_request(self, app: Any, environ: dict[str, Any]) -> Request:
         kept = {key: value for key, value in environ.items() if key not in _CLIENTS_OWN_KEYS}
         method, path = environ.get("REQUEST_METHOD", "GET"), environ.get("PATH_INFO", "/")
         request = Request(method, path, app, kept, is_asgi=False)
-        self._read_body(request, environ.get("wsgi.input"))
+        if (stream := environ.get("wsgi.input")) is not None:
+            with self._recorder.guarded(request):
+                environ["wsgi.input"] = record_input(request, stream)
         return request
-
-    def _read_body(self, request: Request, stream: Any) -> None:
-        """Read a request's body, and leave the stream as it was."""
-        with self._recorder.guarded(request):
-            if stream is None:
-                return
-            if type(stream).__name__ == "FakePayload":  # Django's cannot seek
-                request.body = copy.deepcopy(stream).read()
-            else:
-                start = stream.tell()
-                request.body = stream.read(MAX_BODY_BYTES + 1)
-                stream.seek(start, io.SEEK_SET)
-            _check_size(request)
 
     # -- ASGI ---------------------------------------------------------------------------------------------------------
 
-    def _patch_starlette(self, module: Any) -> None:
-        real = module._TestClientTransport.handle_request
+    async def _record_asgi(
+        self, app: Any, call: Any, is_client_known: bool, scope: Any, receive: Any, send: Any
+    ) -> Any:
+        __tracebackhide__ = True
+        if scope.get("type") != "http":
+            return await call(scope, receive, send)
+        request = Request(scope.get("method", "GET"), scope.get("path", "/"), app, dict(scope), is_asgi=True)
+        request.is_client_known = is_client_known
+        request.has_lifespan = self._running_lifespans > 0
 
-        @wraps(real)
-        def handle_request(transport: Any, sent: Any) -> Any:
-            __tracebackhide__ = True
-            return real(self._with_recording(transport), sent)
+        async def receive_and_record() -> Any:
+            event = await receive()
+            if isinstance(body := event.get("body"), bytes):
+                add_to_body(request, body)
+            return event
 
-        module._TestClientTransport.handle_request = handle_request
+        async def send_and_record(event: dict[str, Any]) -> None:
+            if event["type"] == "http.response.start":
+                request.status = event["status"]
+            await send(event)
 
-    def _patch_httpx(self, module: Any) -> None:
-        real = module.ASGITransport.handle_async_request
-
-        @wraps(real)
-        async def handle_async_request(transport: Any, sent: Any) -> Any:
-            __tracebackhide__ = True
-            return await real(self._with_recording(transport), sent)
-
-        module.ASGITransport.handle_async_request = handle_async_request
+        with self._recorder.recording(request):
+            try:
+                return await call(scope, receive_and_record, send_and_record)
+            finally:
+                with self._recorder.guarded(request):
+                    route = starlette.route_of(request.path, scope)
+                    request.route, request.is_route_new = route or request.route, not route
+                    request.view = request.view or view_name(scope.get("endpoint"))
 
     def _patch_lifespan(self, module: Any) -> None:
         real = module.Router.lifespan
@@ -171,84 +153,57 @@ class Clients:
 
         module.Router.lifespan = lifespan
 
-    def _with_recording(self, transport: Any) -> Any:
-        """Return a copy of a transport that records its next request."""
-        if not self._recorder.can_record:
-            return transport
-        recording = copy.copy(transport)
-        recording.app = self._recording_app(transport.app)
-        return recording
+    # -- Django, whose test client has handlers of its own ------------------------------------------------------------
 
-    def _recording_app(self, app: Any) -> Callable[..., Awaitable[None]]:
-        async def recording_app(scope: dict[str, Any], receive: Any, send: Any) -> None:
-            __tracebackhide__ = True
-            if scope["type"] != "http":
-                return await app(scope, receive, send)  # type: ignore[no-any-return]  # the application is untyped
-            request = Request(scope["method"], scope["path"], app, dict(scope), is_asgi=True)
-            request.has_lifespan = self._running_lifespans > 0
+    def _patch_django(self, module: Any) -> None:
+        web.wrap_calls(partial(self._wrap, self._record_django), "ClientHandler", module)
+        web.wrap_calls(partial(self._wrap, self._record_async_django), "AsyncClientHandler", module)
 
-            async def receive_and_record() -> Any:
-                event = await receive()
-                if not request.problem and isinstance(body := event.get("body"), bytes):
-                    request.body += body
-                    _check_size(request)
-                return event
-
-            async def send_and_record(event: dict[str, Any]) -> None:
-                if event["type"] == "http.response.start":
-                    request.status = event["status"]
-                await send(event)
-
-            with self._recorder.recording(request):
-                try:
-                    await app(scope, receive_and_record, send_and_record)
-                finally:
-                    with self._recorder.guarded(request):
-                        request.route = _asgi_route(request.path, scope)
-
-        return recording_app
-
-
-class _Body(Iterator[bytes]):
-    """The body of a WSGI response, which runs the application's code after the client has returned."""
-
-    def __init__(self, chunks: Iterator[bytes], request: Request, recorder: Recorder) -> None:
-        self._chunks, self._recorder = chunks, recorder
-        self._request = replace(request, copies=[])  # a test may keep its responses, and a copy is large
-
-    def __next__(self) -> bytes:
+    def _record_django(self, handler: Any, call: Any, is_client_known: bool, environ: dict[str, Any]) -> Any:
         __tracebackhide__ = True
-        with self._recorder.streaming(self._request):
-            return next(self._chunks)
+        request = self._wsgi_request(handler, environ)
+        with self._recorder.recording(request):
+            response = call(environ)
+            self._note_django_response(request, response, "wsgi_request")
+        return response
 
-    def close(self) -> None:
+    async def _record_async_django(self, handler: Any, call: Any, is_client_known: bool, scope: dict[str, Any]) -> Any:
         __tracebackhide__ = True
-        with self._recorder.streaming(self._request):
-            getattr(self._chunks, "close", lambda: None)()
+        request = Request(scope["method"], scope["path"], handler, dict(scope), is_asgi=True)
+        with self._recorder.guarded(request):
+            if django.BODY_KEY in scope:
+                record_input(request, request.context.pop(django.BODY_KEY))
+        with self._recorder.recording(request):
+            response = await call(scope)
+            self._note_django_response(request, response, "asgi_request")
+        return response
 
+    def _note_django_response(self, request: Request, response: Any, attribute: str) -> None:
+        with self._recorder.guarded(request):
+            request.status = response.status_code
+            request.app = copy.copy(request.app)  # the test may authenticate as another user for its next request
+            if match := getattr(response, attribute).resolver_match:  # a middleware may have replaced it
+                request.route = django.route_of(match)
+            self._watch_django_stream(request, response)
 
-def _check_size(request: Request) -> None:
-    if len(request.body) > MAX_BODY_BYTES:
-        request.problem = f"its body is larger than {MAX_BODY_BYTES >> 20} MB"
+    def _watch_django_stream(self, request: Request, response: Any) -> None:
+        if getattr(response, "streaming", False) and not getattr(response, "is_async", False):
+            response.streaming_content = ResponseBody(response.streaming_content, request, self._recorder)
 
-
-def _readable_django_route(route: str) -> str:
-    """Turn both `^tags/(?P<pk>[^/.]+)/$` and `tags/<int:pk>/` into `/tags/<pk>/`."""
-    route = _CONVERTER.sub(r"<\1>", _NAMED_GROUP.sub(r"<\1>", route))
-    return "/" + re.sub(r"\\Z|[\^$\\]", "", route)
-
-
-def _asgi_route(path: str, scope: dict[str, Any]) -> str:
-    """Put the names of a path's parameters in place of their values. A route's own pattern lacks its routers' prefixes.
-
-    Returns "" if the framework has left no parameters in the scope, or has converted one beyond recognition.
-    """
-    if "path_params" not in scope:
-        return ""
-    # From the right, because the `1` of `/api/1/users/1` is more likely a parameter there.
-    for name, value in reversed(scope["path_params"].items()):
-        matches = list(re.finditer(rf"(?<![^\W_]){re.escape(str(value))}(?![^\W_])(?![^{{]*}})", path))
-        if not matches:
-            return ""
-        path = f"{path[: matches[-1].start()]}{{{name}}}{path[matches[-1].end() :]}"
-    return path
+    @contextmanager
+    def _around_ninja_view(self, method: str, route: str, view: Any) -> Iterator[list[Any]]:
+        responses: list[Any] = []
+        if not self._recorder.can_record_unknown_client:
+            yield responses
+            return
+        route = "/" + route.lstrip("/")
+        request = Request(method, route, None, {}, is_asgi=False, route=route, problem=_NINJAS_CLIENT)
+        with self._recorder.recording(request):
+            try:
+                yield responses
+            finally:
+                with self._recorder.guarded(request):
+                    request.view = view_name(view)
+                    request.status = responses[0].status_code if responses else 500
+                if not request.writes:
+                    request.problem = ""

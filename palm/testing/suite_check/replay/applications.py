@@ -7,19 +7,22 @@ put their own marks there, such as Django's exemption from CSRF checks. The simu
 from __future__ import annotations
 
 import asyncio
-import copy
 import io
-import sys
+import re
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
+from palm.sim.libraries import flask
+from palm.sim.libraries.django import web as django
 from palm.sim.services.applications import Application
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.stand_ins import StandIns
 
 POSITION = "palm-position"
 """The header with the position of the recorded request."""
+FAILED_MUTATION = "palm-failed-mutation"
+"""The header that marks a GraphQL response with errors, whose status is usually 200."""
+_GRAPHQL_ERRORS = re.compile(rb'[eE]rrors":\s*\[\s*[{"]')
 
 
 def wrap_wsgi(requests: Sequence[Request], stand_ins: StandIns) -> Application:
@@ -28,10 +31,10 @@ def wrap_wsgi(requests: Sequence[Request], stand_ins: StandIns) -> Application:
         recorded = {**request.context, "wsgi.input": io.BytesIO(request.body), "wsgi.errors": io.StringIO()}
         status = 500
         try:
-            status = _call_django(request, recorded) if _is_django(request) else _call_wsgi(request.app, recorded)
+            status, body = _call_wsgi(request.app, recorded)
         finally:
             stand_ins.end_request(has_succeeded=status < 400)
-        start_response(f"{status} -", [])
+        start_response(f"{status} -", [(name, "1") for name in _marks_for(request, body)])
         return []
 
     return replay
@@ -54,10 +57,11 @@ def wrap_asgi(requests: Sequence[Request], stand_ins: StandIns, runs_lifespan: C
         if not runs_lifespan():  # otherwise the lifespan has replaced them
             await stand_ins.open_async()
         try:
-            status = await (_call_async_django if _is_django(request) else _call_asgi)(request, recorded)
+            status, body = await _call_asgi(request, recorded)
         finally:
             await stand_ins.end_async_request(has_succeeded=status < 400)
-        await send({"type": "http.response.start", "status": status})
+        headers = [(name.encode(), b"1") for name in _marks_for(request, body)]
+        await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body"})
 
     return replay
@@ -65,24 +69,19 @@ def wrap_asgi(requests: Sequence[Request], stand_ins: StandIns, runs_lifespan: C
 
 def on_handled_errors(report: Callable[[BaseException], None]) -> None:
     """Have `report` called with the exceptions that Django and Flask turn into a 500 response."""
-    if (signals := sys.modules.get("django.core.signals")) is not None:
-
-        def on_signal(**details: object) -> None:
-            if (error := sys.exception()) is not None:
-                report(error)
-
-        signals.got_request_exception.connect(on_signal, weak=False)
-    if (flask := sys.modules.get("flask")) is not None:
-        real = flask.Flask.handle_exception  # older versions have signals only if blinker is installed
-
-        def handle_exception(app: Any, error: BaseException) -> Any:
-            report(error)
-            return real(app, error)
-
-        flask.Flask.handle_exception = handle_exception
+    django.watch_handled_errors(report)
+    flask.watch_handled_errors(report)
 
 
-def _call_wsgi(app: Application, environ: dict[str, Any]) -> int:
+def _marks_for(request: Request, body: bytes) -> list[str]:
+    return [FAILED_MUTATION] if request.mutations and _GRAPHQL_ERRORS.search(body) else []
+
+
+def _call_wsgi(app: Application, environ: dict[str, Any]) -> tuple[int, bytes]:
+    """Return the status and the start of the body."""
+    if django.is_test_handler(app):
+        response = django.call_test_handler(app, environ)
+        return response.status_code, getattr(response, "content", b"")
     statuses = []
 
     def start_response(status: str, *others: object) -> Callable[[bytes], None]:
@@ -92,13 +91,17 @@ def _call_wsgi(app: Application, environ: dict[str, Any]) -> int:
     body = app(environ, start_response)
     try:
         # A client reads only the first chunk before it returns, and a stream may have no end.
-        next(iter(body), None)
+        start = next(iter(body), b"")
     finally:
         getattr(body, "close", lambda: None)()
-    return statuses[-1]
+    return statuses[-1], start
 
 
-async def _call_asgi(request: Request, scope: dict[str, Any]) -> int:
+async def _call_asgi(request: Request, scope: dict[str, Any]) -> tuple[int, bytes]:
+    if django.is_test_handler(request.app):
+        response = await django.call_async_test_handler(request.app, scope, request.body)
+        return response.status_code, getattr(response, "content", b"")
+    start = b""
     events = [{"type": "http.request", "body": request.body}]
     statuses, has_ended = [], asyncio.Event()
 
@@ -109,40 +112,12 @@ async def _call_asgi(request: Request, scope: dict[str, Any]) -> int:
         return {"type": "http.disconnect"}
 
     async def send(event: dict[str, Any]) -> None:
+        nonlocal start
+        start = start or event.get("body", b"")
         if event["type"] == "http.response.start":
             statuses.append(int(event["status"]))
         elif event["type"] == "http.response.body" and not event.get("more_body"):
             has_ended.set()
 
     await request.app(scope, receive, send)
-    return statuses[-1]
-
-
-# -- Django, whose test client has handlers of its own ----------------------------------------------------------------
-
-
-def _is_django(request: Request) -> bool:
-    client = sys.modules.get("django.test.client")
-    return client is not None and isinstance(request.app, client.ClientHandler | client.AsyncClientHandler)
-
-
-def _call_django(request: Request, environ: dict[str, Any]) -> int:
-    try:
-        return int(_with_own_user(request.app)(environ).status_code)
-    finally:
-        sys.modules["django.db"].connections.close_all()  # as a real handler does
-
-
-async def _call_async_django(request: Request, scope: dict[str, Any]) -> int:
-    scope["_body_file"] = sys.modules["django.test.client"].FakePayload(request.body)
-    return int((await request.app(scope)).status_code)
-
-
-def _with_own_user(handler: Any) -> Any:
-    """Load the user of REST framework's `force_authenticate` for each request, as real authentication does."""
-    user = getattr(handler, "_force_user", None)
-    if isinstance(user, sys.modules["django.db.models"].Model):
-        handler = copy.copy(handler)
-        with suppress(user.DoesNotExist):
-            handler._force_user = type(user)._base_manager.get(pk=user.pk)
-    return handler
+    return statuses[-1], start

@@ -63,6 +63,7 @@ class Run:
         facts: The changes to the database.
         first_facts: The changes after the first request alone, unless the requests overlapped.
         fault_step: The statement at which the first request was held or killed, if it got there.
+        failed_mutations: The positions of the GraphQL mutations that answered with errors, whatever their status.
         sends: The mails, tasks and other outgoing calls, in order.
         requests: The requests, in the order in which they were sent.
         first_changes: The rows behind `first_facts`, in a serial run.
@@ -76,6 +77,7 @@ class Run:
     facts: list[Fact] = field(default_factory=list)
     first_facts: list[Fact] = field(default_factory=list)
     fault_step: Step | None = None
+    failed_mutations: set[int] = field(default_factory=set)
     sends: list[Send] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
     first_changes: dict[str, Changes] = field(default_factory=dict)
@@ -319,6 +321,8 @@ class Runs:
         try:
             response = await self._client.request(request.method, "/", headers={applications.POSITION: str(position)})
             answer = Answer(response.status_code)
+            if applications.FAILED_MUTATION in response.headers:
+                run.failed_mutations.add(position)
         except Exception as error:  # the application's own, which a real server turns into a 500
             is_hung = "TimeoutException" in error_types_of(error) and not run.timeline.executions[known].outcome
             answer = Answer(HUNG, "no response") if is_hung else Answer(500, _name_of(error))

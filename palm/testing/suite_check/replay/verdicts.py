@@ -24,6 +24,7 @@ from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay import repeats
 from palm.testing.suite_check.replay.locks.table import Lock, common_lock
 from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED
+from palm.testing.suite_check.replay.rollbacks import check_commit
 from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
 from palm.testing.suite_check.replay.statements import bare_name, data_writes, tables_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
@@ -112,6 +113,7 @@ class Judge:
         first = runs.serial((0, 1))
         for position in (0, 1) if self._is_pair else (0,):
             _compare_with_test(requests[position], first, position)
+            check_commit(requests[position], first.statements(position), is_pair=self._is_pair)
         self._serial_runs: dict[Order, Run] = {(0, 1): first}
         if self._is_pair:
             self._serial_runs[1, 0] = runs.serial((1, 0))
@@ -166,10 +168,11 @@ class Judge:
 
     def _is_explained(self, run: Run) -> bool:
         """Whether the outcome is that of a serial order, perhaps without a request that was refused."""
+        refused = run.failed_mutations | {position for position, answer in run.answers.items() if _is_refusal(answer)}
         for order in _BOTH_ORDERS + _PARTIAL_ORDERS:
             serial = self._serial(order)
             has_same_answers = all(
-                _is_alike(answer, serial.answers[position]) if position in order else _is_refusal(answer)
+                _is_alike(answer, serial.answers[position]) if position in order else position in refused
                 for position, answer in run.answers.items()
             )
             if has_same_answers and not self._difference(run.facts, serial.facts).size:
@@ -348,10 +351,9 @@ def _compare_with_test(request: Request, run: Run, turn: int) -> None:
         raise ReplayDiffers(f"its replay got status {answer.status}{cause}, but the test got {request.status}")
     statements = run.statements(turn)
     # A replay may write more, because a test's transaction suppresses the work that follows a commit.
-    if missing := Counter(set(request.writes)) - Counter(write for step in statements for write in writes_of(step)):
+    replayed = {write for step in statements for write in writes_of(step)}
+    if missing := set(request.writes) - request.tests_writes - replayed:
         raise ReplayDiffers(f"its replay did not `{min(missing)}`, as it did in the test")
-    if not request.is_refused and not any(map(Commits().is_commit, statements)):
-        raise ReplayDiffers("its replay committed nothing, perhaps because the test has patched `commit`")
 
 
 def _lock_around_write(run: Run) -> Lock | None:
