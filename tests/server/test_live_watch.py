@@ -53,6 +53,12 @@ def room_server(events: list[str]) -> type:
                 if change.value == b"never":
                     yield change.value
 
+        def _checking(self):
+            for change in self.store.watch("said"):
+                if self.message.cancelled:
+                    break
+                yield change.value
+
         def _retrying(self):
             while True:
                 try:
@@ -108,7 +114,7 @@ def visit(sim, client, route: str, payload) -> None:
     results.close()
 
 
-@pytest.mark.parametrize("how", ["quiet", "in_session", "filtered", "retrying", "after_an_error"])
+@pytest.mark.parametrize("how", ["quiet", "in_session", "filtered", "checking", "retrying", "after_an_error"])
 def test_generator_is_closed_and_frees_its_slot(sim, events: list[str], how: str, caplog) -> None:
     client = sim.client()
     store = client.store("room")
@@ -146,3 +152,16 @@ def test_other_watches_continue(sim, events: list[str], route: str, payload, exp
     sim.run(1)
 
     assert events == expected
+
+
+def test_change_that_arrives_after_the_reader_has_left_is_delivered(sim, events: list[str]) -> None:
+    """A generator that checks `cancelled` can then leave its loop, and run the code after it."""
+    client = sim.client()
+    client.store("room").put("left", b"no")
+    visit(sim, client, "room.listen", {"how": "checking"})
+    sim.run(0.2)
+
+    client.store("room").put("said", b"goodbye")
+    sim.run(1)
+
+    assert events == ["continued", "closed"]

@@ -301,6 +301,7 @@ class _WatchBase:
         """Wait for the next change."""
         started_ns: int | None = None
         while not self._pending:
+            self._before_request()
             if self._version is None:
                 version = yield from self._operations.now(wake)
                 self._version = self._version or version  # another reader may have begun meanwhile
@@ -317,13 +318,12 @@ class _WatchBase:
             if self._version == version and not self._pending:  # or else another reader has received these changes
                 self._reported_version = version
                 self._pending, self._version = found
-            self._after_request()
         change = self._pending.pop(0)
         self._reported_version = change.version
         return change
 
-    def _after_request(self) -> None:
-        """Called after each reply of the store, which comes within about 2 s even if nothing changes."""
+    def _before_request(self) -> None:
+        """Called before each request to the store, which replies within about 2 s even if nothing changes."""
 
 
 class Watch(_WatchBase, Iterator[Change]):
@@ -333,7 +333,7 @@ class Watch(_WatchBase, Iterator[Change]):
         change: Change = self._run_steps(self._next)
         return change
 
-    def _after_request(self) -> None:
+    def _before_request(self) -> None:
         # Only a blocking watch needs this, because an asynchronous generator's task is cancelled instead.
         work = CURRENT.get()
         if work is not None and work.close_if_abandoned is not None:
