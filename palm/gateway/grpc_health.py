@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from palm.errors import PalmError
+from palm.gateway.instance_health import HealthReports
 from palm.gateway.remote import RemoteClient
 from palm.net.etcd.grpc_library import grpc
 from palm.wire import gateway, grpc_health
@@ -24,7 +25,7 @@ MAX_WATCHES = 1_024
 """A proxy or a client keeps one watch for each connection. Further watches are refused, but `Check` still works."""
 
 POLL_INTERVAL_S = 0.1
-"""How often the statuses are computed again. That reads only the gateway's own memory."""
+"""How often the statuses are computed again."""
 
 FIRST_STATUS_S = 0.8
 """How long a probe waits for the registry's first answer. Kubernetes waits only one second for a probe."""
@@ -73,16 +74,20 @@ class Health:
     async def _follow_cluster(self) -> None:
         while not await self._is_connected():
             await asyncio.sleep(FIRST_STATUS_S)
-        directory = (await self._client.connect()).directory
-        for server in self._servers.values():
+        engine = await self._client.connect()
+        directory, servers = engine.directory, set(self._servers.values())
+        for server in servers:
             if not directory.follows(server):
                 directory.follow(server)
-        while True:
-            if (statuses := self._current_statuses()) != self._statuses:
-                self._publish(statuses)
-            if all(map(directory.is_listed, self._servers.values())):
-                self._is_listed.set()
-            await asyncio.sleep(POLL_INTERVAL_S)
+        with engine.inbox.open_query() as (number, reports):
+            health = HealthReports(engine, servers, number, reports)
+            while True:
+                health.refresh()
+                if (statuses := self._current_statuses(health)) != self._statuses:
+                    self._publish(statuses)
+                if all(map(directory.is_listed, servers)):
+                    self._is_listed.set()
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _is_connected(self) -> bool:
         try:
@@ -91,12 +96,13 @@ class Health:
             return False
         return True
 
-    def _current_statuses(self) -> dict[str, ServingStatus]:
+    def _current_statuses(self, health: HealthReports) -> dict[str, ServingStatus]:
         """As for `/readyz`, the gateway itself serves once the registry has answered, even if that fails later."""
         statuses = dict.fromkeys(_GATEWAY_NAMES, ServingStatus.SERVING)
         for service, server in self._servers.items():
+            instances = self._client.known_instances(server)
             # A draining instance takes no new calls.
-            has_instance = any(not instance.draining for instance in self._client.known_instances(server))
+            has_instance = any(health.is_healthy(instance) and not instance.draining for instance in instances)
             statuses[service] = ServingStatus.SERVING if has_instance else ServingStatus.NOT_SERVING
         return statuses
 

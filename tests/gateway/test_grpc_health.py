@@ -6,6 +6,8 @@ import asyncio
 import json
 import signal
 from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -14,6 +16,8 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from palm.gateway.grpc_health import MAX_WATCHES, RECEIVE_SLOTS
+from palm.gateway.instance_health import HealthReports
+from palm.wire.monitoring import InstanceReport
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.test_grpc import address
 from tests.gateway.test_stubs import failure
@@ -22,6 +26,18 @@ from tests.support.cluster import START_S, cluster
 
 OPTIONS = "--grpc-port=0", "--grpc-service=a.Letters=letters", "--grpc-service=a.Later=later"
 CHECK = "/grpc.health.v1.Health/Check"
+
+CHECKED = """
+import os, palm
+
+class Later(palm.RegisteredServer):
+    def echo(self, payload):
+        return payload
+
+    @palm.health_check(interval=0.1)
+    def database(self):
+        return not os.path.exists(f"{__file__}.{os.getpid()}.down")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -79,6 +95,39 @@ def test_watch_follows_the_instances(served: Served, channel: grpc.Channel) -> N
     assert next(statuses) == "NOT_SERVING"
 
 
+def test_service_needs_one_healthy_instance(served: Served, channel: grpc.Channel, tmp_path: Path) -> None:
+    script = tmp_path / "later.py"
+    script.write_text(CHECKED)
+    servers = [served.cluster.serve(script=str(script)) for _ in range(2)]
+    outages = [Path(f"{script}.{server.pid}.down") for server in servers]
+    statuses = watch(channel, "a.Later")
+    assert "SERVING" in statuses
+    for outage in outages:
+        outage.touch()
+    assert next(statuses) == "NOT_SERVING"
+    assert {check(channel, name) for name in ("", "palm.gateway.v1.Gateway", "a.Letters")} == {"SERVING"}
+    outages[0].unlink()
+    assert next(statuses) == "SERVING"
+    for server in servers:
+        server.interrupt()
+    assert next(statuses) == "NOT_SERVING"
+
+
+@pytest.mark.parametrize(
+    ("report", "is_healthy"),
+    [
+        (None, True),
+        (InstanceReport(1, task_problem="no journal"), True),
+        (InstanceReport(1, unhealthy="a call hangs", unavailable=["pay"]), True),
+        (InstanceReport(1, unhealthy="a check fails", unavailable=["pay", "refund"]), False),
+        (InstanceReport(1, unhealthy="a check of release 0.4.0 fails"), False),
+    ],
+)
+def test_instance_counts_unless_it_reports_that_no_function_can_run(report, is_healthy: bool) -> None:
+    health = HealthReports(None, ["shop"], 1, {} if report is None else {"peer": report})
+    assert health.is_healthy(SimpleNamespace(peer="peer", functions=("pay", "refund"))) == is_healthy
+
+
 def test_gateway_serves_from_the_registry_s_first_answer_until_it_stops() -> None:
     """An outage changes nothing, and an open watch does not keep the gateway for its whole drain."""
     with cluster() as made:
@@ -97,13 +146,15 @@ def test_gateway_serves_from_the_registry_s_first_answer_until_it_stops() -> Non
             assert served.gateway.wait() == 0
 
 
-def test_channel_with_its_own_health_check_avoids_a_service_without_an_instance(served: Served) -> None:
-    def call(service: str) -> StatusCode:
-        config = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": service}}
-        with grpc.insecure_channel(address(served), [("grpc.service_config", json.dumps(config))]) as channel:
-            return failure(channel.unary_unary("/a.Letters/Shout"), b"").code()
+def call_while_watching(served: Served, service: str) -> StatusCode:
+    config = {"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": service}}
+    with grpc.insecure_channel(address(served), [("grpc.service_config", json.dumps(config))]) as channel:
+        return failure(channel.unary_unary("/a.Letters/Shout"), b"").code()
 
-    assert (call("a.Letters"), call("a.Later")) == (StatusCode.UNAUTHENTICATED, StatusCode.UNAVAILABLE)
+
+def test_channel_with_its_own_health_check_avoids_a_service_without_an_instance(served: Served) -> None:
+    assert call_while_watching(served, "a.Letters") == StatusCode.UNAUTHENTICATED
+    assert call_while_watching(served, "a.Later") == StatusCode.UNAVAILABLE
 
 
 @in_loop
@@ -123,6 +174,7 @@ async def test_watches_are_limited_but_checks_are_not(served: Served) -> None:
             assert all(await asyncio.gather(*map(is_accepted, calls[-64:])))
         assert not await is_accepted(health.Watch(request))
         assert (await health.Check(request)).status == HealthCheckResponse.SERVING
+        assert await asyncio.to_thread(call_while_watching, fresh, "") == StatusCode.UNAVAILABLE
         calls[0].cancel()
         async with asyncio.timeout(START_S):
             while not await is_accepted(health.Watch(request)):  # until the gateway has noticed
