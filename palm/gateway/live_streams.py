@@ -20,7 +20,8 @@ WINDOW_BYTES = 2 << 20
 
 WINDOW_FACTOR = 4
 """As streams multiply, the window shrinks to this multiple of the one towards the instance. It is the larger one,
-because the client may be far away, and results that have been sent take none of the gateway's memory.
+because the client may be far away, and results that have been sent take none of the gateway's memory. For that
+reason, a fast stream keeps the whole window.
 """
 
 BATCH_BYTES = 1 << 16
@@ -70,10 +71,14 @@ class LiveWriter:
         if self._turn_bytes >= min(TURN_BYTES, self._share.window_bytes):
             self._turn_bytes = 0
             await self._wait_until_sent()
-        window_bytes = min(WINDOW_BYTES, WINDOW_FACTOR * self._share.window_bytes)
-        while self._unread_results >= WINDOW_RESULTS or self._unread_bytes >= window_bytes:
+        while self._unread_results >= WINDOW_RESULTS or self._unread_bytes >= self._window_bytes():
             self._acknowledged.clear()
             await self._acknowledged.wait()
+
+    def _window_bytes(self) -> int:
+        if self._share.is_fast:
+            return WINDOW_BYTES
+        return min(WINDOW_BYTES, WINDOW_FACTOR * self._share.window_bytes)
 
     def flush(self) -> None:
         if self._batch:

@@ -9,9 +9,11 @@ Live streams can keep their memory for any time, so they are counted apart: see 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Self
 
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
+from palm.core.route import Stage
 from palm.errors import BadRequest, Overloaded, PalmError
 
 KIB = 1 << 10
@@ -60,7 +62,13 @@ class MemoryBudget:
         self.used_bytes = 0
         """The total of all reservations, which excludes live streams."""
         self.live_limit_bytes = limit_bytes // 2
-        self.live_bytes = self.live_streams = self.fast_streams = 0
+        self.live_bytes = self.live_streams = 0
+        self.fast_streams: Counter[int] = Counter()
+        """The number of live streams that have reached each level of `palm.gateway.live_share`."""
+        self.function_bytes: Counter[Stage] = Counter()
+        """Each function's part of `live_bytes`."""
+        self.reserve_bytes: Counter[Stage] = Counter()
+        """The part of `function_bytes` in streams that were admitted although the live streams' share was full."""
         self._kept_bytes = max(limit_bytes - self.live_limit_bytes, MIN_BUDGET_BYTES * 3 // 4)
         """The part that other requests keep, even if live streams exceed their share. The largest payload fits."""
         self._max_wait_s = max_wait_s

@@ -7,7 +7,8 @@ import json
 import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import grpc.aio
 import pytest
@@ -16,6 +17,7 @@ from aiohttp import ClientSession, TCPConnector
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import Overloaded
 from palm.gateway.live_share import LiveShare
+from palm.gateway.live_streams import WINDOW_BYTES, LiveWriter
 from palm.gateway.memory import KIB, MIB, MemoryBudget
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
@@ -154,6 +156,7 @@ async def test_full_share_refuses_only_new_live_streams(small: Served, protocol)
         with pytest.raises(Overloaded, match="live streams.*--buffer-memory"):
             await anext(read(20))
         assert progress(small)[0] == started
+        assert post(small, "/stream/ticker.greet", "").read() == b'{"text":"hello"}\n'
         assert post(small, "/call/letters.pid", "x" * (30 * MIB)).status == 200
         assert post(small, "/job/letters.shout", "a", {"Accept": "text/plain"}).read() == b"A\n"
         assert post(small, "/stream/ticker.ordinary", "0").read() == b'{"text":"0"}\n'
@@ -178,6 +181,14 @@ async def test_thousand_paused_readers_fit_the_default_budget(served: Served, at
 
 class Runner:
     """Stands in for the job of a live stream."""
+
+    ledger = SimpleNamespace(sent=0)
+
+    def __init__(self, function: str = "feed") -> None:
+        self.route = (function,)
+
+    def fail_source(self, error: Overloaded) -> None:
+        raise error
 
     def when_live(self, callback) -> None:
         if callback is not None:
@@ -218,6 +229,95 @@ async def test_fast_reader_gets_a_large_window_among_quiet_feeds(count: int, siz
         # If most feeds have a burst and then pause, their windows must still leave room.
         windows = [await window_after(feed, 4 * count, size) for feed in feeds[100:]]
         assert sum(windows) < budget.live_limit_bytes // 4
+
+
+class Streams(ExitStack):
+    """Opens live streams in the default budget, and ends them with the `with` block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.budget = MemoryBudget(256 * MIB)
+
+    def open(self, function: str = "feed", *, payload_bytes: int = 0, unread_bytes: int = 0) -> LiveShare:
+        share = self.enter_context(LiveShare(self.budget, self.budget.reservation(), Runner(function), payload_bytes))
+        share.on_received((bytes(unread_bytes),))
+        return share
+
+
+async def round_trips(share: LiveShare, total_bytes: int, part_bytes: int = 16 * KIB) -> int:
+    """Send results to a reader that keeps up, and return how many windows that takes."""
+    trips = 0
+    while total_bytes > 0:
+        count = -(-min(share.window_bytes, total_bytes) // part_bytes)
+        share._runner.window_bytes = share.window_bytes
+        await window_after(share, count, part_bytes)
+        total_bytes -= count * part_bytes
+        trips += 1
+    return trips
+
+
+@pytest.mark.parametrize(
+    ("snapshot_kib", "part_kib", "max_trips"), [(300, 300, 20), (300, 16, 20), (8_192, 8_192, 20), (1_024, 64, 70)]
+)
+@in_loop
+async def test_export_leaves_idle_snapshots_behind(snapshot_kib: int, part_kib: int, max_trips: int) -> None:
+    """The smallest window would need 256 round trips to the instance. All windows together still fit the share."""
+    with Streams() as streams:
+        feeds = [streams.open() for _ in range(500)]
+        for feed in feeds[:200]:
+            await round_trips(feed, snapshot_kib * KIB, part_kib * KIB)
+        export = streams.open("export")
+        assert await round_trips(export, 8 * MIB) <= max_trips
+        assert export.window_bytes > 2 * MIB
+        assert sum(feed.window_bytes for feed in feeds) < streams.budget.live_limit_bytes
+    assert not any(streams.budget.fast_streams.values())
+
+
+@in_loop
+async def test_windows_fit_the_share_if_ever_longer_snapshots_fill_every_level() -> None:
+    with Streams() as streams:
+        feeds = [streams.open() for _ in range(800)]
+        for index, feed in enumerate(feeds):
+            for _ in range(1 << index // 100):
+                await window_after(feed, 1, max(256 * KIB, feed.window_bytes))
+        assert sum(feed.window_bytes for feed in feeds) < streams.budget.live_limit_bytes
+
+
+@in_loop
+async def test_fast_websocket_reader_has_its_whole_window_among_snapshots() -> None:
+    with Streams() as streams:
+        feeds = [streams.open() for _ in range(500)]
+        for feed in feeds[-100:]:
+            await window_after(feed, 1, 300 * KIB)
+        writer = LiveWriter(1, lambda message: None, lambda: asyncio.sleep(0), feeds[-1])
+        await asyncio.wait_for(writer.write(bytes(WINDOW_BYTES - 1)), 30)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(writer.write(b"x"), 0.01)
+
+
+def test_full_share_admits_the_functions_that_hold_little_of_it() -> None:
+    with Streams() as streams:
+        for _ in range(16):
+            streams.open("download", unread_bytes=8 * MIB)
+        streams.open("video", unread_bytes=30 * MIB)
+        for function, payload_bytes in ("download", 0), ("video", 0), ("chat", 5 * MIB):
+            with pytest.raises(Overloaded):
+                streams.open(function, payload_bytes=payload_bytes)
+        assert streams.open("chat").is_open
+    assert streams.budget.function_bytes.total() == streams.budget.reserve_bytes.total() == 0
+
+
+def test_reserve_is_limited_and_takes_no_room_from_the_share() -> None:
+    with Streams() as streams:
+        download = streams.open("download", unread_bytes=128 * MIB)
+        before_bytes = streams.budget.live_bytes
+        for number in range(3_000):
+            with suppress(Overloaded):
+                streams.open(f"chat{number % 10}")
+        assert streams.budget.live_bytes - before_bytes == 16 * MIB
+        download.__exit__()
+        streams.open("download", unread_bytes=127 * MIB)
+        assert streams.open("download").is_open
 
 
 @pytest.mark.parametrize("limit_mib", [64, 80, 256])

@@ -40,6 +40,10 @@ class Ticker(palm.RegisteredServer):
             self.flooded_bytes += int(message)
             yield (b"%d" % number).ljust(int(message))
 
+    @palm.function(live=True)
+    async def greet(self, message):
+        yield b"hello"
+
     async def progress(self, message):
         return b"%d %d" % (self.floods, self.flooded_bytes)
 
