@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 
@@ -509,3 +511,18 @@ async def test_status_reports_each_member(one: Cluster) -> None:
     assert up.member_id == up.leader_id != 0
     assert not up.problem
     assert "connection refused" in down.problem
+
+
+@in_loop
+async def test_one_channel_is_kept_until_the_registry_closes(one: Cluster) -> None:
+    """Without any, gRPC could shut down under the event loop. After the end, it must be free to, for forks."""
+    channels: weakref.WeakSet[object] = weakref.WeakSet()
+    async with opened(EtcdSettings(endpoints=tuple(one.endpoints))) as registry:
+        endpoints = registry.calls.endpoints
+        for _ in range(2):
+            channels.add(endpoints.current.connection._channel)
+            await endpoints.discard(endpoints.current)
+        gc.collect()
+        assert len(channels) == 1
+    gc.collect()
+    assert not channels

@@ -59,6 +59,11 @@ class Dialer:
         self._settings = settings
         self._credentials = _read_credentials(settings) if settings.secure else None
         self._pid = os.getpid()
+        self._is_closed = False
+        self._kept_channel: object = None
+        """The latest channel, even if it is closed. When any thread frees the process's last channel, gRPC closes a
+        socket that this event loop may be about to read. During an outage, there is no other between two attempts.
+        """
 
     def dial(self, endpoint: str) -> GrpcConnection:
         _check_not_forked(self._pid)
@@ -69,8 +74,17 @@ class Dialer:
                 self._credentials = _read_credentials(self._settings)
         with no_grpc_in_children():
             if self._credentials is None:
-                return GrpcConnection(grpc.aio.insecure_channel(endpoint, options=options), endpoint)
-            return GrpcConnection(grpc.aio.secure_channel(endpoint, self._credentials, options=options), endpoint)
+                channel = grpc.aio.insecure_channel(endpoint, options=options)
+            else:
+                channel = grpc.aio.secure_channel(endpoint, self._credentials, options=options)
+        if not self._is_closed:
+            self._kept_channel = channel
+        return GrpcConnection(channel, endpoint)
+
+    def close(self) -> None:
+        """Let gRPC shut down, so that a later fork does not inherit it in a running state."""
+        self._is_closed = True
+        self._kept_channel = None
 
 
 class GrpcConnection:

@@ -43,6 +43,7 @@ class EtcdRegistry(EtcdClient):
     def __init__(self, settings: EtcdSettings) -> None:
         self._settings = settings
         self._scheduler = AsyncioScheduler()
+        self._dialer = Dialer(settings)
         client_settings = ClientSettings(
             user=settings.user,
             password=settings.password,
@@ -51,7 +52,7 @@ class EtcdRegistry(EtcdClient):
             page=settings.page,
             unavailable_advice=UNAVAILABLE_ADVICE,
         )
-        super().__init__(settings.targets, Dialer(settings).dial, self._scheduler, client_settings)
+        super().__init__(settings.targets, self._dialer.dial, self._scheduler, client_settings)
 
     async def usage(self) -> StorageUsage:
         try:
@@ -76,6 +77,7 @@ class EtcdRegistry(EtcdClient):
     async def aclose(self) -> None:
         await super().aclose()
         await self._scheduler.aclose()
+        self._dialer.close()
 
     async def _usage_from_metrics(self) -> StorageUsage | None:
         from palm.net.etcd.metrics import read_usage  # most processes never need ssl and http.client
