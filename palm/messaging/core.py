@@ -249,7 +249,7 @@ class ClientCore:
         while not ended:
             remaining_s = timeout_s - (engine.host.now() - started_ns) / 1e9
             if remaining_s <= 0:
-                raise WaitTimeout(f"the registry has not answered for {timeout_s:g} s")
+                raise WaitTimeout("the registry has not answered (is etcd running, and does it have a quorum?)")
             yield min(POLL_INTERVAL_S, remaining_s)  # registry requests have their own deadlines
             if self.is_closed:
                 raise client_closed_error()

@@ -44,7 +44,7 @@ class MissingServerReporter:
         }
         if missing and names not in self._warned_at_s:
             self._warned_at_s[names] = now_s
-            error = yield from self.build_error(wake, missing, WAIT_WARNING_S)
+            error = yield from self.build_error(wake, engine, missing, WAIT_WARNING_S)
             self._handle.world.warn(f"waiting for {remaining_s:.0f} s more: {error}")
 
     def find_missing(self, wake: Wake, engine: ClientEngine, job_number: int, waited_s: float) -> Steps[list[str]]:
@@ -66,14 +66,19 @@ class MissingServerReporter:
         instances = yield from self._handle.await_on_io_thread(wake, ClientEngine.instances, LIST_SERVERS_TIMEOUT_S)
         return {instance.server for instance in instances}
 
-    def build_error(self, wake: Wake, missing: list[str], waited_s: float) -> Steps[PalmError]:
+    def build_error(self, wake: Wake, engine: ClientEngine, missing: list[str], waited_s: float) -> Steps[PalmError]:
         """Build the error for servers that did not appear. The message lists the existing servers and suggests
         similar names.
         """
+        unlisted = [name for name in missing if not engine.directory.is_listed(name)]
         try:
             servers = yield from self._registered_servers(wake)
         except PalmError as error:
+            if unlisted:
+                return _lookup_failed(unlisted, waited_s, str(error))
             return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
+        if unlisted == missing and servers.issuperset(missing):
+            return _lookup_failed(unlisted, waited_s, "the registry answered too late, so try again")
         # A missing server can still be in the registry, if the client has found it unusable.
         registered = sorted(servers - set(missing))
         names = ", ".join(repr(name) + did_you_mean(name, registered) for name in missing)
@@ -82,3 +87,8 @@ class MissingServerReporter:
             f"no live instance of server {names} after {waited_s:g} s; {hint} "
             "(start it with `palm run`, and check --etcd and --namespace on both sides)"
         )
+
+
+def _lookup_failed(servers: list[str], waited_s: float, reason: str) -> NoSuchServer:
+    """Build the error for servers that may well be running, because the client has never read their instances."""
+    return NoSuchServer(f"could not look up server {', '.join(map(repr, servers))} within {waited_s:g} s; {reason}")

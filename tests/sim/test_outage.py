@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from palm import ButterflyServer, FateUnknown, NoSuchServer, ReduceServer, ScatterGatherServer
+from palm import ButterflyServer, FateUnknown, NoSuchServer, PalmError, ReduceServer, ScatterGatherServer, WaitTimeout
 from palm.sim.history import EntryKind
 from palm.testing import simulate
 from palm.testing.simulate import Simulation
@@ -136,6 +136,38 @@ def test_missing_server_error_is_not_delayed_by_a_registry_outage() -> None:
             with pytest.raises(NoSuchServer, match=f"server after {timeout} s; the registry has not answered"):
                 client.call("server.run", b"b", timeout=timeout)
             assert sim.now - began < timeout + 2.5
+
+
+@pytest.mark.parametrize("seconds", [0.5, 3, 12])
+@pytest.mark.parametrize("limit", ["timeout", "deadline"])
+@pytest.mark.parametrize("method", ["call", "stream"])
+def test_first_use_in_an_outage_blames_the_registry(method: str, limit: str, seconds: float) -> None:
+    with simulate(Plain, name="server", seed=1) as sim:
+        client = sim.client()
+        client.instances()
+        sim.registry_down(seconds=600)
+        with pytest.raises(NoSuchServer if limit == "timeout" else PalmError, match="the registry") as caught:
+            list(getattr(client, method)("server.run", b"a", **{limit: seconds}))
+        assert "no live instance" not in str(caught.value) and "for 2 s" not in str(caught.value)
+
+
+def test_registry_that_returns_just_after_a_timeout_is_still_blamed() -> None:
+    with simulate(Plain, name="server", seed=1) as sim:
+        client = sim.client()
+        client.instances()
+        sim.registry_down(seconds=2.3)
+        with pytest.raises(NoSuchServer, match="the registry answered too late"):
+            client.call("server.run", b"a", timeout=2.1)
+
+
+def test_first_task_in_an_outage_names_the_registry() -> None:
+    with simulate(Plain, name="server", seed=1) as sim:
+        sim.serve(Plain, name="next")
+        sim.client().enqueue("other.run", b"")  # the simulator starts dispatchers at the first task
+        sim.run(3)
+        sim.registry_down(seconds=60)
+        with pytest.raises(WaitTimeout, match="unable to reach the registry"):
+            sim.client().enqueue(["server.run", "next.run"], b"a").result(timeout=5)
 
 
 def leaders_before_and_after_a_loss(seed: int) -> tuple[str, str]:

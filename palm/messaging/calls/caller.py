@@ -379,7 +379,7 @@ class Call:
         if missing:
             missing = yield from self._caller.missing_servers.find_missing(wake, engine, number, waited_s)
         if missing:
-            return (yield from self._caller.missing_servers.build_error(wake, missing, waited_s))
+            return (yield from self._caller.missing_servers.build_error(wake, engine, missing, waited_s))
         is_secure = engine.is_in_secure_cluster
         reason = (yield from handle.await_on_io_thread(wake, ClientEngine.revocation)) if is_secure else ""
         reason = reason or (yield from handle.call_on_io_thread(wake, lambda: engine.describe(number)))

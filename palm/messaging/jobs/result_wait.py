@@ -158,7 +158,7 @@ class ResultWait:
         missing = yield from core.missing_servers.find_missing(wake, engine, number, waited_s)
         if missing and not job.is_ready:
             job.cancel()
-            return (yield from core.missing_servers.build_error(wake, missing, waited_s))
+            return (yield from core.missing_servers.build_error(wake, engine, missing, waited_s))
         description = yield from core.call_on_io_thread(wake, job.describe)
         return WaitTimeout(f"no result within {waited_s:g} s: {description}")
 
