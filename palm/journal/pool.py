@@ -204,6 +204,9 @@ class PooledJournal:
                 if time.monotonic() >= deadline:
                     self._trim(keep=0)  # they probably lead to the same frozen server
                     raise
+            except BaseException:  # Ctrl-C or a thread's time limit must not leave the write lock held
+                connection.close()
+                raise
 
     def _connect(self) -> Connection:
         """Open a connection. At the database's limit, this worker's listeners give up theirs for it."""

@@ -31,6 +31,7 @@ import lmdb
 
 from palm.errors import StorageError
 from palm.net.system import forks
+from palm.net.threads.own_threads import mark_own_thread
 from palm.net.threads.shared_loop import shared_loop_of
 from palm.ports.storage import Changes, next_chunk
 
@@ -147,6 +148,7 @@ class LmdbStorage:
     # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _work(self) -> None:
+        mark_own_thread()
         shared = shared_loop_of(self._loop)
         while (work := self._queue.get()) is not None:
             changes, done = work

@@ -23,6 +23,7 @@ import pytest
 from palm.errors import ClientClosed
 from palm.net.threads.blocking_call import BlockingCall
 from palm.net.threads.executor import MAX_BORROWING_ITEMS, ThreadExecutor
+from palm.net.threads.own_threads import mark_own_thread
 from palm.net.threads.shared_loop import SharedLoop
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
@@ -319,12 +320,17 @@ def test_main_thread_with_a_signal_handler_leaves_the_work_to_the_loop() -> None
 
 @needs_epoll
 def test_caller_borrows_the_loop_only_while_it_is_alone() -> None:
-    with running() as shared, ThreadPoolExecutor(1) as other:
+    with running() as shared, ThreadPoolExecutor(1, initializer=mark_own_thread) as other:
         thread = other.submit(threading.get_ident).result()
         with BlockingCall(shared) as turn:
             assert not turn.wait(0) and other.submit(threads_of_a_call, shared).result() == {thread}
         shared.callers.add(threading.get_ident())
         assert thread not in other.submit(threads_of_a_call, shared).result()
+
+
+def test_thread_of_the_application_leaves_the_work_to_the_loop() -> None:
+    with running() as shared, ThreadPoolExecutor(1) as other:
+        assert other.submit(threading.get_ident).result() not in other.submit(threads_of_a_call, shared).result()
 
 
 def test_callbacks_of_a_borrower_see_the_loop_and_none_of_its_context_variables() -> None:
@@ -455,6 +461,7 @@ def test_concurrent_callers_all_get_their_answers() -> None:
         answers: list[bool] = []
 
         def call() -> None:
+            mark_own_thread()
             for _ in range(300):
                 with BlockingCall(shared) as gate:
 

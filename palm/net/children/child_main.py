@@ -34,6 +34,7 @@ from palm.errors import location_in
 from palm.net.children.progress_sender import ProgressSender
 from palm.net.children.python import pack_outcome, unpack_messages
 from palm.net.system import forks
+from palm.net.threads.own_threads import mark_own_thread
 from palm.ports.child import Notice
 from palm.runtime.children.server import ChildServer, is_question
 from palm.runtime.logs.logged_exception import exception_of
@@ -168,7 +169,7 @@ class ChildMain:
             return self.fail(error)
 
         threads = {
-            name: ThreadPoolExecutor(options.concurrency, "palm-call")
+            name: ThreadPoolExecutor(options.concurrency, "palm-call", initializer=mark_own_thread)
             for name, options in child_server.options.items()
             if (options.concurrency or 1) > 1
         }
