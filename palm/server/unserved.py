@@ -49,6 +49,12 @@ def astore(server: object) -> AsyncStore:
     return AsyncStore(_operations(server), _run_steps_async)
 
 
+def store_version(server: object) -> int:
+    """Return the number of writes to a server object's in-memory store."""
+    core: _MemoryCore | None = getattr(server, "__dict__", {}).get(MEMORY_STORE)
+    return 0 if core is None else core._replica.version
+
+
 def _operations(server: object) -> StoreOperations:
     if MEMORY_STORE not in vars(server):
         vars(server).setdefault(MEMORY_STORE, _MemoryCore())

@@ -10,4 +10,6 @@ steps:
 3. In the child, `replay` serves the application in the simulator, and compares overlapping and interrupted requests
    with serial ones. `sends` does the same for their mail, tasks and other outgoing calls.
 4. The result goes to the `ledger`, which all of pytest's workers share, and from there into the `report`.
+
+Under `--palm-check-all`, `direct_calls` records the functions that a test calls as such requests too.
 """

@@ -19,6 +19,7 @@ from palm.sim.user_code.patching.imports import when_imported
 from palm.testing.suite_check.child import Child
 from palm.testing.suite_check.databases.postgres import PostgresCopy
 from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.direct_calls.hooks import FunctionHooks
 from palm.testing.suite_check.last_seat import LastSeats, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.recording.clients import Clients
@@ -84,10 +85,12 @@ class Scheduler:
         self._unflushed = Unflushed(self._recorder)
         hooks = Clients(self._recorder).hooks | self._drivers.hooks | self._unflushed.hooks
         when_imported(hooks, ignored=(AttributeError,))
+        if checks_all:
+            when_imported(FunctionHooks(self._recorder).hooks, ignored=(AttributeError,))
         self._test = ""
         self._previous: Request | None = None
         self._last_seats = LastSeats()
-        self._early_child: Child[Checked] | None = None
+        self._early_children: dict[Request, Child[Checked]] = {}
         self._early_forks_left: dict[str, int] = {}
         self._pending: list[_Pending] = []
         self._unchecked: list[Result] = []
@@ -144,11 +147,11 @@ class Scheduler:
         forks_left = self._early_forks_left.get(request.shape, 0 if request.has_safe_method else MAX_EARLY_FORKS)
         if forks_left and self._spent_share < 1:
             self._early_forks_left[request.shape] = forks_left - 1
-            self._early_child = self._fork([request])
+            self._early_children[request] = self._fork([request])
 
     def _on_request_end(self, request: Request) -> None:
         self._unflushed.end_request()
-        early_child, self._early_child = self._early_child, None
+        early_child = self._early_children.pop(request, None)
         if request.writes and request.status == 500:
             request.problem = request.problem or "it failed in the test"
         if request.writes and not request.copies:  # SQLite discards a timeout or Ctrl-C that arrives in its callback
@@ -162,10 +165,11 @@ class Scheduler:
                 if replay is not None and early_child is not None:
                     replay.children.append(early_child)
                     early_child = None
-                if self._previous is not winner:
-                    self._plan_pair(request)
-                self._last_seats.add(request)
-                self._previous = request
+                if request.delivery is None:  # two different messages are not raced
+                    if self._previous is not winner:
+                        self._plan_pair(request)
+                    self._last_seats.add(request)
+                    self._previous = request
         if early_child is not None:
             early_child.close()
         # A write may have been attributed to an overlapping request, or be one that the hooks cannot see.
@@ -234,7 +238,10 @@ class Scheduler:
         last, endpoints = requests[-1], [request.endpoint for request in requests]
         has_written = bool(requests[0].writes or last.problem)
         views = [request.view for request in requests]
-        return Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason, views=views)
+        result = Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason, views=views)
+        if last.delivery is not None:
+            result.is_function, result.is_only_overlapped = True, not last.delivery.is_redelivered
+        return result
 
     # -- in a child ---------------------------------------------------------------------------------------------------
 

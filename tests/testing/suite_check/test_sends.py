@@ -157,6 +157,80 @@ def run(sql):
         db.execute(sql.replace("INTEGER NOT NULL", "serial"))
 """
 
+DJANGO = """
+from functools import partial
+
+import django
+from django.conf import settings
+
+settings.configure(
+    ROOT_URLCONF="shop",
+    ALLOWED_HOSTS=["*"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend",
+)
+django.setup()
+from django.core.cache import cache
+from django.core.mail import send_mail
+from django.db import models, transaction
+from django.http import HttpResponse
+from django.urls import path
+from palm.django import task
+
+class Item(models.Model):
+    is_sent = models.BooleanField(default=False)
+
+    class Meta:
+        app_label = "shop"
+
+@task
+def index(key):
+    Item.objects.filter(pk=key).update(is_sent=True)
+
+def announce(item):
+    if not item.is_sent:
+        send_mail("In stock", "", None, ["ann@example.com"])
+        Item.objects.update(is_sent=True)
+
+@transaction.atomic
+def early(request):
+    index.enqueue(Item.objects.create().pk)
+    return HttpResponse()
+
+@transaction.atomic
+def on_commit(request):
+    transaction.on_commit(partial(index.enqueue, Item.objects.create().pk))
+    return HttpResponse()
+
+@transaction.atomic
+def row_lock(request):
+    announce(Item.objects.select_for_update().get())
+    return HttpResponse()
+
+def cache_lock(request):
+    if cache.add("announcing", 1):
+        announce(Item.objects.get())
+        cache.delete("announcing")
+    return HttpResponse()
+
+urlpatterns = [path(view.__name__, view) for view in (early, on_commit, row_lock, cache_lock)]
+"""
+
+DJANGO_TESTS = """
+import pytest, shop
+from django.db import connection
+from django.test import Client
+
+with connection.schema_editor() as schema:
+    schema.create_model(shop.Item)
+
+@pytest.mark.parametrize("url", shop.urlpatterns)
+def test_post(url):
+    shop.Item.objects.all().delete()
+    shop.Item.objects.create()
+    assert Client().post(f"/{url.pattern}").status_code == 200
+"""
+
 
 @pytest.mark.parametrize(
     ("name", "counts"),
@@ -204,4 +278,14 @@ def test_early_message_on_postgres_is_an_error_under_check_all(tmp_path, postgre
     shop = SHOP + ON_POSTGRES.format(url=postgres_url) + MESSAGES
     checked = check(tmp_path, "--palm-check-all", shop=shop, test_shop=TESTS)
     assert checked.titles == [f"error: early message in POST /{name}" for name in ("before_insert", "early")], checked
+    assert "Checked 4 of 4 endpoints" in checked.summary
+
+
+def test_on_commit_and_locks_that_the_tests_disable_give_no_error_in_django(tmp_path):
+    checked = check(tmp_path, "--palm-check-all -p no:django", shop=DJANGO, test_shop=DJANGO_TESTS)
+    assert sorted(checked.titles) == [
+        "error: early message in POST /early",
+        "question: disabled lock in POST /cache_lock",
+        "question: disabled lock in POST /row_lock",
+    ], checked
     assert "Checked 4 of 4 endpoints" in checked.summary

@@ -1,7 +1,8 @@
 """Attributes the statements that a test's process runs to the request that is in progress.
 
 Applications run SQL in other threads than their callers, often without the caller's context variables. So there is one
-current request for the whole process, and requests that overlap cannot be recorded.
+current request for the whole process, and requests that overlap cannot be recorded. The call of a task may be part of a
+request or of another call, and its statements then belong to each of them.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ MAX_END_WAIT_S = 2
 """How long the end of a test waits for a server in a thread, which may send its response before the request ends."""
 
 _OVERLAP = "the test sent several requests at once, so their writes cannot be told apart"
+_CALLS_OVERLAP = "the test ran several functions at once, so their writes cannot be told apart"
 _LATE_WRITE = "it writes while its response's body is read or closed, which a replay leaves out"
 _USES_TABLE = re.compile(r"(?i)\b(FROM|INTO|UPDATE)\b")
 _ENDING = re.compile(r"(?i)\s*(COMMIT|RELEASE|ROLLBACK)\b")
 _IS_INSIDE_REQUEST = ContextVar("palm.testing.is_inside_request", default=False)
+_OUTER_CALLS = ContextVar[tuple[Request, ...]]("palm.testing.outer_calls", default=())
 _STREAMING = ContextVar[Request | None]("palm.testing.streaming", default=None)
 
 
@@ -45,7 +48,10 @@ class Recorder:
         self.preambles: set[tuple[str, int]] = set()
         self._on_begin, self._on_end = on_begin, on_end
         self._open: list[Request] = []
-        self._wants_later_copy = False
+        self._calls: list[Request] = []
+        self._awaiting: list[Request] = []
+        """The requests for which the next copy is taken."""
+        self._wants_later_copy: Request | None = None
         self.is_copying = False
         self._ignores_writes = False
         self._pid = posix.getpid()
@@ -69,8 +75,38 @@ class Recorder:
         return self.is_on and self.is_outside_simulation and not is_nested and posix.getpid() == self._pid
 
     @property
+    def can_record_call(self) -> bool:
+        return self.is_on and self.is_outside_simulation and posix.getpid() == self._pid
+
+    @property
     def current(self) -> Request | None:
-        return next(iter(self._open), _STREAMING.get()) if self.is_on and not self.is_copying else None
+        return next(iter(self._in_progress()), None)
+
+    def _in_progress(self) -> list[Request]:
+        if not self.is_on or self.is_copying:
+            return []
+        return [*filter(None, [next(iter(self._open), _STREAMING.get())]), *self._calls]
+
+    def is_inside_call(self, name: str) -> bool:
+        return any(call.endpoint == name for call in _OUTER_CALLS.get())
+
+    @contextmanager
+    def recording_call(self, call: Request) -> Iterator[None]:
+        """Attribute the statements of the `with` block to the call of a function, beside any request around it."""
+        outer = _OUTER_CALLS.get()
+        with self._lock, self.guarded(call):
+            for other in set(self._calls).difference(outer):
+                other.problem = call.problem = _CALLS_OVERLAP
+            self._calls.append(call)
+            self._on_begin(call)
+        _OUTER_CALLS.set((*outer, call))
+        try:
+            yield
+        finally:
+            _OUTER_CALLS.set(outer)
+            with self._lock, self.guarded(call):
+                self._calls.remove(call)
+                self._on_end(call)
 
     @contextmanager
     def recording(self, request: Request) -> Iterator[None]:
@@ -117,9 +153,12 @@ class Recorder:
 
     def on_statement(self, sql: str, database: Hashable) -> Request | None:
         """Note a statement that is about to run. Returns the current request if it needs a copy of the database now."""
-        request = self.current
-        if request is None or self._ignores_writes:
-            return None
+        requests = [] if self._ignores_writes else self._in_progress()
+        awaiting = list(filter(None, [self._note_statement(request, sql, database) for request in requests]))
+        self._awaiting = awaiting or self._awaiting
+        return next(iter(awaiting), None)
+
+    def _note_statement(self, request: Request, sql: str, database: Hashable) -> Request | None:
         if request.writes and (ending := _ENDING.match(sql)):
             request.endings.add(ending[1].upper())
         if (write := write_in(sql)) is None:
@@ -129,15 +168,16 @@ class Recorder:
         if is_first:
             request.database = database
             is_preamble = write.verb == "INSERT" and bool(self.preambles) and current_origin().source in self.preambles
-            self._wants_later_copy = is_preamble
+            if is_preamble and request.delivery is None:
+                self._wants_later_copy = request
         elif database != request.database:
             request.problem = request.problem or "it writes to two databases"
-        wants_copy = is_first or (self._wants_later_copy and len(request.writes) == 2)
+        wants_copy = is_first or (self._wants_later_copy is request and len(request.writes) == 2)
         return request if wants_copy and not request.problem else None
 
     def on_postgres_statement(self, sql: str, name: str) -> None:
         """Note the database whose tables a statement uses. In a replay, all connections would lead to the same one."""
-        if (request := self.current) is not None and _USES_TABLE.search(sql):
+        for request in self._in_progress() if _USES_TABLE.search(sql) else ():
             request.postgres_names.add(name)
             if len(request.postgres_names) > 1:
                 request.problem = request.problem or "it uses two PostgreSQL databases"
@@ -158,8 +198,11 @@ class Recorder:
         try:
             with self.guarded(request):
                 yield
+            for other in self._awaiting[1:]:
+                other.copies += request.copies[-1:]
+                other.problem = other.problem or request.problem
         finally:
-            self.is_copying = False
+            self.is_copying, self._awaiting = False, []
 
     @contextmanager
     def guarded(self, request: Request) -> Iterator[None]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.direct_calls.delivery import Delivery
 
 _COMMENTS = r"(?:\s+|--[^\n]*|/\*.*?\*/)*+"
 # After `WITH`, the write may come anywhere, but `FOR UPDATE` and `FOR NO KEY UPDATE` only lock rows.
@@ -67,6 +68,7 @@ class Request:
         postgres_names: The names of the PostgreSQL databases that it has used.
         copies: The database before the first write. If a middleware made that write, a copy from after it follows.
         start: If the database is also wanted before the first read, a duplicate of the request to receive that copy.
+        delivery: The call of a function, if the request stands for one.
         problem: Why the request cannot be replayed, or "".
     """
 
@@ -91,6 +93,7 @@ class Request:
     tests_writes: set[Write] = field(default_factory=set)
     endings: set[str] = field(default_factory=set)
     start: Request | None = None
+    delivery: Delivery | None = None
 
     @property
     def shape(self) -> str:
@@ -99,6 +102,8 @@ class Request:
 
     @property
     def endpoint(self) -> str:
+        if self.delivery is not None:
+            return self.delivery.name
         path = f"{self.method} {self.route}" if self.route else self.shape
         return f"{path} ({', '.join(sorted(set(self.mutations)))})" if self.mutations else path
 

@@ -118,11 +118,15 @@ def _words_for(verdict: Verdict) -> _Words:
     return _SQLITE if any(step.kind == "sqlite" for step in writes) else _SQL
 
 
-def _ask_about_lock(lock: Lock, words: _Words) -> str:
-    question = (
+def describe_lock(lock: Lock) -> str:
+    return (
         f"Both took the lock `{lock.name}` at {cite(lock.step)}, but {lock.reason}. With a working lock, this race "
         "did not occur. Does the lock work across processes in production?"
     )
+
+
+def _ask_about_lock(lock: Lock, words: _Words) -> str:
+    question = describe_lock(lock)
     if lock.reason != ROW:
         return question
     return (

@@ -50,14 +50,19 @@ def findings_of(verdicts: Sequence[Verdict], requests: Sequence[Request], runs: 
     return found
 
 
+def subject_of(requests: Sequence[Request]) -> str:
+    if requests[0].delivery is not None:
+        return "Two copies of its message"
+    return "Two such requests" if requests[0] is requests[1] else "These two requests"
+
+
 def _finding_of(verdict: Verdict, race: Race | None, requests: Sequence[Request], redaction: Redaction) -> Finding:
     run = verdict.run
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in verdict.difference))
     if verdict.kind == LOST:
         sentences, rows = _describe_kill(verdict), describe_difference(_shortened(gap))
     else:
-        is_pair = requests[0] is not requests[1]
-        sentences, rows = _describe_outcome(verdict, gap, "These two requests" if is_pair else "Two such requests")
+        sentences, rows = _describe_outcome(verdict, gap, subject_of(requests))
     origins = [origin or _describe_last_step(call) for call, origin in run.origins.items() if call.outcome != "killed"]
     outcome = [*wrapped(sentences), *rows, *wrapped(dict.fromkeys(origins))]
     racing_lines = [] if race is None else [line for line in parting_lines(race) if line is not None]
@@ -102,7 +107,8 @@ def _describe_outcome(verdict: Verdict, gap: Difference, subject: str) -> tuple[
     """Return sentences, and a list of rows if those do not fit into a sentence."""
     actual, expected = ([answers[0], answers[1]] for answers in (verdict.run.answers, verdict.expected))
     sentences, subject = [], f"{subject} at once"
-    if not gap.size or Counter(actual) != Counter(expected):
+    has_statuses = verdict.run.requests[0].delivery is None
+    if has_statuses and (not gap.size or Counter(actual) != Counter(expected)):
         sentences.append(f"{subject} get {_answers(actual)}. One after the other, they get {_answers(expected)}.")
         subject = "They"
     if columns := _differing_columns(gap):

@@ -32,7 +32,7 @@ from palm.testing.suite_check.replay.server_errors import describe_origin, on_ow
 from palm.testing.suite_check.replay.stand_ins import StandIns
 from palm.testing.suite_check.replay.statements import sql_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
-from palm.testing.suite_check.sends.model import Send
+from palm.testing.suite_check.sends.model import OUTGOING, Send
 from palm.testing.suite_check.sends.watcher import SendWatcher
 
 GAP_S = 0.02
@@ -143,7 +143,7 @@ class Runs:
         database: The database that the runs use.
         runs_lifespan: Whether the processes of an ASGI application run its lifespan.
         serial_runs: The results of `serial` so far.
-        overlapped_runs: The results of `overlapped` so far.
+        overlapped_runs: The results of `overlapped` so far, with its arguments.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Runs:
     ) -> None:
         self.runs_lifespan = requests[-1].has_lifespan
         self.serial_runs: list[Run] = []
-        self.overlapped_runs: list[Run] = []
+        self.overlapped_runs: dict[Run, tuple[Sequence[int], Moment, int]] = {}
         self._send_watcher = SendWatcher(sim.timeline)
         self._sim, self._requests, self.database, self._stand_ins = sim, requests, database, stand_ins
         self._start_s, self._on_new_run = start_s, on_new_run
@@ -173,7 +173,7 @@ class Runs:
         else:
             app = applications.wrap_wsgi(requests, stand_ins)
         for request in requests:
-            sim.web_state.add(request.app, ())
+            sim.web_state.add(request.app if request.delivery is None else request.delivery.server, ())
         self._server = sim.serve_web(app, instances=2)
         self._is_fresh = True
 
@@ -225,18 +225,29 @@ class Runs:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             await asyncio.gather(first, self._send(run, order[1]))
 
-        self.overlapped_runs.append(self._run(send, hold, enforces_locks=enforces_locks))
-        return self.overlapped_runs[-1]
+        run = self._run(send, hold, enforces_locks=enforces_locks)
+        self.overlapped_runs[run] = order, moment, hold_ns
+        return run
 
     def killed(self, commit: int) -> Run:
         """Kill the first request's process after that many commits, and then send the second."""
         commits, seen = Commits(), list[Step]()
 
         def kill(run: Run, step: Step, phase: Phase) -> Fault | None:
-            if phase == "after" and commits.is_commit(step):
+            if phase == "after" and step.kind in SQL_KINDS and commits.is_commit(step):
                 seen.append(step)
             return Kill() if len(seen) == commit else None
 
+        return self._killed_by(kill)
+
+    def killed_after(self, moment: Moment) -> Run:
+        """Kill the first request's process after a statement or a send, and then send the second."""
+        moments = Moments()
+        return self._killed_by(
+            lambda run, step, phase: Kill() if phase == "after" and moments.of(step) == moment else None
+        )
+
+    def _killed_by(self, kill: Callable[[Run, Step, Phase], Fault | None]) -> Run:
         async def send(run: Run) -> None:
             await self._send(run, 0)
             run.first_facts = self._read_facts()
@@ -256,7 +267,7 @@ class Runs:
         timeline.steps, timeline.executions = [], []
         run = Run(copy.copy(timeline))
         self._probes.locks.begin_run(run.locks, is_enforced=enforces_locks)
-        fault_kinds = SQL_KINDS | {LOCK} if enforces_locks else SQL_KINDS
+        fault_kinds = SQL_KINDS | ({OUTGOING, LOCK} if enforces_locks else {OUTGOING})
         self._send_watcher.sends = run.sends
 
         def inject(step: Step, phase: Phase, effect: Effect) -> Fault | None:

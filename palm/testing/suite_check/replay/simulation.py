@@ -33,6 +33,7 @@ from palm.testing.explorer.module_state import is_test_module
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.databases.sqlite import SqliteCopy, name_of
+from palm.testing.suite_check.direct_calls.verdicts import check_call
 from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.confinement import Parent, deny_attach
@@ -93,6 +94,8 @@ def check(
     runs = Runs(sim, requests, database, stand_ins, probes, start_s, on_new_run)
     sim.real_io.stop_following_calls()
     judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
+    if (delivery := requests[0].delivery) is not None:
+        return check_call(judge, runs, requests[0], is_redelivered=delivery.is_redelivered)
     if not requests[1].writes and not any(map(writes_of, runs.serial_runs[-1].statements(0))):
         return Checked([], [])  # the second request is refused even if it comes first
     found = findings_of(list(judge.verdicts()), requests, runs)

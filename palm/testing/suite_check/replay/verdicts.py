@@ -119,6 +119,11 @@ class Judge:
             self._serial_runs[1, 0] = runs.serial((1, 0))
 
     def verdicts(self) -> Iterator[Verdict]:
+        yield from self.overlap_verdicts()
+        if not self._is_pair:
+            yield from self._try_kills()
+
+    def overlap_verdicts(self) -> Iterator[Verdict]:
         for order, serial in self._serial_runs.items():
             spans = [call.ended_ns - call.began_ns for call in serial.timeline.executions if call.ended_ns]
             # Long enough for the other request to run to its end meanwhile.
@@ -130,8 +135,6 @@ class Judge:
                 elif (verdict := self._judge_overlap(run)) is not None:
                     for final in self._retry_with_locks(self._excuse(verdict), order, moment, hold_ns):
                         yield final._replace(original=verdict)
-        if not self._is_pair:
-            yield from self._try_kills()
 
     # -- overlaps -----------------------------------------------------------------------------------------------------
 
@@ -346,6 +349,8 @@ class Judge:
 
 def _compare_with_test(request: Request, run: Run, turn: int) -> None:
     answer = run.answers[turn]
+    if answer.status != request.status and request.delivery is not None:
+        raise ReplayDiffers(f"its replay failed with {request.delivery.first_error or answer.error}")
     if answer.status != request.status:
         cause = f" ({answer.error})" if answer.error else ""
         raise ReplayDiffers(f"its replay got status {answer.status}{cause}, but the test got {request.status}")

@@ -26,7 +26,7 @@ _USE_KEY = (
     "Derive a key from the arguments or from the message's id. Store it under a unique constraint in the transaction "
     "of the write, or send it as an idempotency key."
 )
-_ADVICE = {
+ADVICE = {
     LOST: "Make the writes and any enqueue in one transaction, or mark the work as done only after its last step, so "
     "that a second run finishes it. A lock must expire, and a run that finds it taken must retry.",
     WRONG: _USE_KEY,
@@ -63,7 +63,7 @@ def finding_of(verdict: Verdict, function: str) -> Finding:
         sentences.append(f"The test then {failure}{f' at {location(run.failed_at.line)}' if run.failed_at else ''}.")
     facts = describe_difference(gap)[1:]
     heading = "Compared with the normal run:" if facts else "The data is the same as in the normal run."
-    lines = [*wrapped(sentences), heading, *facts, *wrapped([_ADVICE[verdict.kind]])]
+    lines = [*wrapped(sentences), heading, *facts, *wrapped([ADVICE[verdict.kind]])]
     rank = 0 if verdict.is_error else len(ERRORS)
     return Finding(function, verdict.kind, verdict.is_error, rank, lines, _steps_of(run, redaction))
 

@@ -9,7 +9,7 @@ import sys
 from types import FrameType
 from typing import Any
 
-from palm.sim.user_code.user_files import is_user_file
+from palm.sim.user_code.user_files import is_palm_file, is_user_file
 from palm.testing.suite_check.sends.model import Call, idempotency_key_in, values_in
 
 QUEUE_VERBS = ("apply_async", "delay", "enqueue", "produce", "publish")
@@ -46,7 +46,7 @@ def _name_of(mock: Any) -> str:
     if own := _NAME_IN_REPR.search(sys.modules["unittest.mock"].NonCallableMock.__repr__(mock)):
         return own[1]
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_globals.get("__package__") == __package__:
+    while frame is not None and is_palm_file(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None or not is_user_file(frame.f_code.co_filename):
         return ""

@@ -66,9 +66,7 @@ class Send:
 
 def lines_of(step: Step) -> tuple[SourceLine, ...]:
     """Return the application's lines that led to a step, outermost first."""
-    if step.site is not None and step.site.lines:
-        return step.site.lines
-    return () if step.cited_line is None else (step.cited_line,)
+    return step.lines or tuple(filter(None, [step.cited_line]))
 
 
 def effective(sends: Sequence[Send]) -> list[Send]:

@@ -1,0 +1,150 @@
+"""Records the direct and eager calls of `rpc` methods, Django tasks and Celery tasks."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
+from types import MethodType
+from typing import Any
+
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.signatures import default_name
+from palm.runtime.user_code.envelope import CURRENT
+from palm.server import unserved
+from palm.sim.user_code.patching.imports import Hook
+from palm.sim.user_code.user_files import is_user_file
+from palm.testing.suite_check.direct_calls.delivery import RETURNED, Delivery
+from palm.testing.suite_check.recording.recorder import Recorder
+from palm.testing.suite_check.recording.requests import Request
+
+TASK_ID = "00000000-0000-4000-8000-000000000001"
+"""The id of a Celery task that had none in the test."""
+
+_USE_SIM = "so call it through the fixture `sim`"
+
+
+class FunctionHooks:
+    """The hooks for PALM's servers, Django's tasks and Celery."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self._wrappers: dict[Callable[..., Any], Callable[..., Any]] = {}
+        self.hooks: dict[str, Hook] = {
+            "palm.server.servers": self._patch_servers,
+            "django.tasks.base": self._patch_django,
+            "django_tasks.base": self._patch_django,
+            "celery.app.task": self._patch_celery,
+        }
+
+    def _patch_servers(self, module: Any) -> None:
+        """Wrap a method when a unit test looks it up. The class, which the simulator may serve too, stays as it is."""
+
+        def get_attribute(server: Any, name: str) -> Any:
+            __tracebackhide__ = True
+            value = super(module.RegisteredServer, server).__getattribute__(name)
+            is_rpc = type(value) is MethodType and value.__self__ is server and options_of(value).rpc
+            if not is_rpc or not self._recorder.can_record_call or not unserved.is_under_test(server):
+                return value
+            if not is_user_file(sys._getframe(1).f_code.co_filename):  # PALM may be about to serve the object
+                return value
+            return MethodType(self._recorded_once(value.__func__, partial(_of_method, value.__func__)), server)
+
+        module.RegisteredServer.__getattribute__ = get_attribute
+
+    def _patch_django(self, module: Any) -> None:
+        real = module.Task.__post_init__
+
+        def post_init(task: Any) -> None:
+            real(task)
+            # Tests call `func` too, and not only `call` and `enqueue`.
+            object.__setattr__(task, "func", self._recorded_once(task.func, partial(_of_django_task, task)))
+
+        module.Task.__post_init__ = post_init
+
+    def _patch_celery(self, module: Any) -> None:
+        real = module.Task.bind.__func__
+
+        def bind(kind: Any, app: Any) -> Any:
+            run = inspect.getattr_static(kind, "run")
+            if kind.name and not kind.name.startswith("celery."):
+                if isinstance(run, staticmethod):
+                    kind.run = staticmethod(self._recorded(run.__func__, partial(_of_celery_name, app, kind.name)))
+                elif inspect.isfunction(run):
+                    kind.run = self._recorded(run, _of_celery_task)
+                if kind.__call__ is not module.Task.__call__:  # it may take a lock, or add an argument
+                    kind.__call__ = self._recorded(kind.__call__, _of_celery_task)
+            return real(kind, app)
+
+        module.Task.bind = classmethod(bind)
+
+    def _recorded_once(self, real: Callable[..., Any], describe: Callable[..., Delivery]) -> Callable[..., Any]:
+        """Keep functions equal that were equal without the check."""
+        if real not in self._wrappers:
+            wrapper = self._recorded(real, describe)
+            self._wrappers[real] = self._wrappers[wrapper] = wrapper
+        return self._wrappers[real]
+
+    def _recorded(self, real: Callable[..., Any], describe: Callable[..., Delivery]) -> Callable[..., Any]:
+        @wraps(real)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            __tracebackhide__ = True
+            with self._recording(real, partial(describe, *args, **kwargs)):
+                return real(*args, **kwargs)
+
+        @wraps(real)
+        async def async_call(*args: Any, **kwargs: Any) -> Any:
+            __tracebackhide__ = True
+            with self._recording(real, partial(describe, *args, **kwargs)):
+                return await real(*args, **kwargs)
+
+        return async_call if inspect.iscoroutinefunction(real) else call
+
+    @contextmanager
+    def _recording(self, real: Callable[..., Any], describe: Callable[[], Delivery]) -> Iterator[None]:
+        delivery = None
+        if self._recorder.can_record_call and CURRENT.get() is None:
+            with suppress(Exception):  # the test must keep its result, even if it has passed a mock as the task
+                delivery = describe()
+        if delivery is None or self._recorder.is_inside_call(delivery.name):
+            yield
+            return
+        is_async = inspect.iscoroutinefunction(real)
+        app = delivery.asgi if is_async else delivery.wsgi
+        request = Request("POST", delivery.name, app, {}, is_async, route=delivery.name, delivery=delivery)
+        store_version = unserved.store_version(delivery.server)
+        with self._recorder.recording_call(request):
+            yield
+            request.status = RETURNED
+            if unserved.store_version(delivery.server) != store_version:
+                request.problem = f"it writes to the store, {_USE_SIM}"
+            elif inspect.isgeneratorfunction(real) or inspect.isasyncgenfunction(real):
+                request.problem = f"it is a generator, {_USE_SIM}"
+
+
+def _of_method(method: Callable[..., Any], server: Any, /, *args: Any, **kwargs: Any) -> Delivery:
+    name = f"{default_name(type(server).__name__)}.{method.__name__}"
+    return Delivery(name, MethodType(method, server), args, kwargs, not options_of(method).at_most_once, server)
+
+
+def _of_django_task(task: Any, /, *args: Any, **kwargs: Any) -> Delivery:
+    # The tests' settings have another backend than production, but the same apps.
+    has_palm = sys.modules["django.apps"].apps.is_installed("palm.django")
+    return Delivery(task.module_path, task.func, args, kwargs, has_palm and not getattr(task, "at_most_once", False))
+
+
+def _of_celery_name(app: Any, name: str, /, *args: Any, **kwargs: Any) -> Delivery:
+    return _of_celery_task(app.tasks[name], *args, **kwargs)
+
+
+def _of_celery_task(task: Any, /, *args: Any, **kwargs: Any) -> Delivery:
+    options = {"task_id": task.request.id or TASK_ID, "retries": task.request.retries, "headers": task.request.headers}
+
+    def deliver(*args: Any, **kwargs: Any) -> None:
+        result = task.apply(args, kwargs, throw=False, **options)  # with its handlers and retries, as in a worker
+        if result.failed():
+            raise result.result
+
+    return Delivery(task.name, deliver, args, kwargs, bool(task.acks_late))

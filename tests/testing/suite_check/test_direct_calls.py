@@ -1,0 +1,228 @@
+"""`pytest --palm-check-all` overlaps and kills the methods and tasks that a test calls directly."""
+
+import re
+
+from tests.testing.suite_check.projects import check
+
+DATABASE = """
+import sqlite3, time
+from contextlib import closing
+
+def run(sql, *values):
+    with closing(sqlite3.connect("shop.db")) as db, db:
+        return db.execute(sql, values).fetchall()
+
+def claim():
+    return run("UPDATE parcel SET state = 'packing' WHERE state = 'new' RETURNING 1")
+
+def finish():
+    run("UPDATE parcel SET state = 'packed', at = ?", time.time())
+
+def count():
+    run("UPDATE parcel SET attempts = ?", run("SELECT attempts FROM parcel")[0][0] + 1)
+"""
+
+CONFTEST = """
+import pytest
+from database import run
+
+@pytest.fixture(autouse=True)
+def tables():
+    for table in ("parcel", "seen"):
+        run(f"DROP TABLE IF EXISTS {table}")
+    run("CREATE TABLE parcel (id INTEGER PRIMARY KEY, state, attempts, at)")
+    run("CREATE TABLE seen (id TEXT PRIMARY KEY NOT NULL)")
+    run("INSERT INTO parcel VALUES (1, 'new', 0, NULL)")
+"""
+
+SERVER = """
+import palm
+from database import *
+
+class Shop(palm.RegisteredServer):
+    def __init__(self):
+        self.done = set()
+
+    @palm.rpc
+    def pack(self, order: dict) -> None:
+        if order.pop("id") and claim():
+            finish()
+
+    @palm.rpc
+    async def keyed(self) -> None:
+        run("INSERT OR IGNORE INTO seen VALUES (?)", self.message.id)
+        finish()
+
+    @palm.rpc
+    def remembers(self) -> None:
+        if self.message.id not in self.done:
+            self.done.add(self.message.id)
+            run("UPDATE parcel SET attempts = attempts + 1")
+
+    @palm.rpc(at_most_once=True)
+    def once(self) -> None:
+        if claim():
+            finish()
+
+    @palm.rpc
+    def stores(self) -> None:
+        self.store.set("state", b"packed")
+"""
+
+SERVER_TESTS = """
+import asyncio
+from shop import Shop
+
+def test_pack():
+    Shop().pack({"id": 1})
+
+def test_others():
+    shop = Shop()
+    assert shop.once == shop.once
+    shop.once(), shop.remembers(), shop.stores(), asyncio.run(shop.keyed())
+"""
+
+CELERY = """
+import celery, flask
+from database import *
+
+queue, web = celery.Celery(broker="memory://"), flask.Flask("shop")
+queue.conf.task_always_eager = True
+send_mail = None
+
+@queue.task(acks_late=True, autoretry_for=(ConnectionError,))
+def pack():
+    if claim():
+        finish()
+
+@queue.task(acks_late=True)
+def late_count():
+    count()
+
+@queue.task
+def early_count():
+    if claim():
+        finish()
+    [(attempts,)] = run("SELECT attempts FROM parcel")
+    run("UPDATE parcel SET attempts = ?", attempts + 1)
+
+@queue.task(acks_late=True, bind=True)
+def keyed(self):
+    run("INSERT OR IGNORE INTO seen VALUES (?)", self.request.id)
+    send_mail(idempotency_key=self.request.id)
+
+@queue.task(acks_late=True)
+def mocked():
+    if claim():
+        send_mail()
+
+@web.post("/pack")
+def view():
+    pack.delay()
+    return ""
+"""
+
+CELERY_TESTS = """
+from unittest.mock import patch
+import shop
+
+def test_view():
+    assert shop.web.test_client().post("/pack").status_code == 200
+
+def test_counts():
+    shop.late_count.run(), shop.early_count()
+
+def test_mails():
+    with patch("shop.send_mail"):
+        shop.keyed.delay().get(), shop.mocked.apply().get()
+"""
+
+DJANGO = """
+import django
+from django.conf import settings
+
+package = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+settings.configure(
+    INSTALLED_APPS=["palm.django"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}},
+    EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend",
+    TASKS={"default": {"BACKEND": f"{package}.backends.immediate.ImmediateBackend"}},
+)
+django.setup()
+from database import *
+from django.core.mail import send_mail
+from django.db import connection, transaction
+from palm.django import task
+
+@task
+def invoice(password):
+    if claim():
+        send_mail("Invoice", "", None, ["ann@example.com"])
+
+@task
+def receipt():
+    send_mail("Receipt", "", None, ["ann@example.com"])
+    finish()
+
+@task
+def index(key):
+    pass
+
+@task(takes_context=True)
+def order(context):
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("INSERT OR IGNORE INTO seen VALUES (%s)", [context.task_result.id])
+        if cursor.rowcount:
+            index.enqueue(context.task_result.id)
+"""
+
+DJANGO_TESTS = """
+import shop
+
+def test_tasks():
+    shop.invoice.call("hunter"), shop.receipt.func()
+    assert not shop.order.enqueue().errors
+"""
+
+
+def check_all(folder, options="", **modules):
+    return check(folder, f"--palm-check-all {options}", database=DATABASE, conftest=CONFTEST, **modules)
+
+
+def titles(checked):
+    return sorted(re.findall(r"^(\w+: .*) \(run by ", checked.output, re.MULTILINE))
+
+
+def test_method_that_a_redelivery_leaves_half_done_is_an_error_at_its_own_line(tmp_path):
+    checked = check_all(tmp_path, "-k pack", shop=SERVER, test_shop=SERVER_TESTS)
+    assert titles(checked) == ["error: lost effect in shop.pack"], checked
+    assert "called from shop.py:11." in checked.text
+    assert checked.status == 1
+
+
+def test_summary_accounts_for_every_method_and_a_restart_loses_memory(tmp_path):
+    checked = check_all(tmp_path, "-k others", shop=SERVER, test_shop=SERVER_TESTS)
+    assert titles(checked) == ["question: repeated effect in shop.remembers"], checked
+    assert "Checked 3 of 4 functions that wrote (1 function only overlapped" in checked.summary, checked
+    assert "not checked: shop.stores: it writes to the store" in checked.output
+    assert checked.status == 0
+
+
+def test_only_a_celery_task_with_acks_late_is_killed_or_has_errors(tmp_path):
+    checked = check_all(tmp_path, shop=CELERY, test_shop=CELERY_TESTS)
+    assert titles(checked) == [
+        "error: lost effect in shop.pack",
+        "error: race in shop.late_count",
+        "question: lost effect in shop.mocked",
+        "question: race in shop.early_count",
+        "question: repeated effect in shop.late_count",
+    ], checked
+    assert "1 of 1 endpoint and 5 of 5 functions that wrote (1 function only overlapped" in checked.summary
+
+
+def test_django_task_may_repeat_a_mail_and_enqueue_in_its_transaction_but_not_lose_a_mail(tmp_path):
+    checked = check_all(tmp_path, "-p no:django", shop=DJANGO, test_shop=DJANGO_TESTS)
+    assert titles(checked) == ["error: lost effect in shop.invoice", "question: repeated effect in shop.receipt"], (
+        checked
+    )
+    assert "Checked 3 of 3 functions" in checked.summary
