@@ -39,11 +39,13 @@ class IdleTime:
 
     Attributes:
         skipped_ns: The total time that has been skipped.
+        quiet_ns: How long nothing must have happened before a skip.
         routine: The periodic callbacks, other than those of PALM's protocol, that do not prevent a skip.
     """
 
     def __init__(self, cluster: Cluster, timeline: Timeline) -> None:
         self.skipped_ns = 0
+        self.quiet_ns = QUIET_NS
         self.routine: list[Callable[[], None]] = [cluster.world.registry.on_tick]
         self._cluster = cluster
         self._kernel = cluster.world.kernel
@@ -55,7 +57,7 @@ class IdleTime:
         """Run the simulation until the given time, or until `is_done` returns True. Returns whether it did."""
         kernel = self._kernel
         while True:
-            end_ns = min(until_ns, kernel.now + QUIET_NS)
+            end_ns = min(until_ns, kernel.now + self.quiet_ns)
             if is_done is None:
                 kernel.run(end_ns)
             elif kernel.run_until(is_done, end_ns):
@@ -83,7 +85,7 @@ class IdleTime:
         activity = len(self._timeline.steps), len(self._cluster.recorder.entries)
         if activity != self._activity:
             self._activity, self._quiet_since_ns = activity, self._kernel.now
-        return self._kernel.now - self._quiet_since_ns >= QUIET_NS
+        return self._kernel.now - self._quiet_since_ns >= self.quiet_ns
 
     def next_timer_ns(self, ignored: object = None) -> int:
         """Return the time of the next event, except the protocol's routine and an `ignored` process's timers."""

@@ -10,29 +10,46 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from threading import get_ident
-from typing import Any
+from typing import Any, NamedTuple
 
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.filesystem import file_backups
 from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.testing.checking import audit_events
+from palm.testing.checking.facts import Fact
 
 _PALMS_OWN = re.compile(r"/palm-(run|postgres|backup)-|^/(dev|proc)/")
-_changed_by_thread: dict[int, set[Path]] = {}
+_changed_by_thread: dict[int, Changes] = {}
+
+
+class Changes(NamedTuple):
+    """The changed `paths` outside `sim.folder`, and the folders that the test has made, such as `tmp_path`."""
+
+    paths: set[Path]
+    test_folders: list[str]
 
 
 @contextmanager
-def changes_undone() -> Iterator[set[Path]]:
-    """Provide the set of paths that this thread changes outside `sim.folder`, and restore them after the block."""
+def changes_undone() -> Iterator[Changes]:
+    """Note the changes that this thread makes in the `with` block, and undo them afterwards."""
     _install_hook()
     with file_backups.files_restored():
         try:
-            yield _changed_by_thread.setdefault(get_ident(), set())
+            yield _changed_by_thread.setdefault(get_ident(), Changes(set(), []))
         finally:
             del _changed_by_thread[get_ident()]
+
+
+def without_folders(facts: list[Fact], folders: list[str]) -> list[Fact]:
+    """Replace the paths of temporary folders, which differ in each run."""
+    hide = partial(re.compile("|".join(map(re.escape, folders))).sub, "<folder>")
+    return [
+        fact._replace(place=hide(fact.place), fields=tuple((name, hide(text)) for name, text in fact.fields))
+        for fact in facts
+    ]
 
 
 @cache
@@ -48,7 +65,9 @@ def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
         paths = [path for path in _paths_in(event, arguments) if not audit_events.is_harmless(path)]
         paths = [audit_events.real_path(path, follows_link=audit_events.follows_links(event)) for path in paths]
         paths = [path for path in paths if not _PALMS_OWN.search(path)]
-        changed.update(map(Path, paths))
+        changed.paths.update(map(Path, paths))
+        if event == "os.mkdir" and not is_simulated:
+            changed.test_folders.extend(paths)
         for path in paths:
             file_backups.before_change(path)
         if event == "os.rename" and len(paths) == 2 and not is_simulated:  # or the sandbox has done this

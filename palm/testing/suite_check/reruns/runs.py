@@ -6,7 +6,6 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from palm.errors import HarnessError
@@ -28,7 +27,7 @@ from palm.testing.explorer.plan import Plan, Point
 from palm.testing.explorer.runner import restored_environment
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.reruns.calls import Calls
-from palm.testing.suite_check.reruns.changed_files import changes_undone
+from palm.testing.suite_check.reruns.changed_files import Changes, changes_undone, without_folders
 from palm.testing.suite_check.reruns.statements import Statement, failed_statement
 from palm.testing.suite_check.results import NotChecked
 
@@ -36,6 +35,8 @@ MAX_FREEZE_MS = 60_000
 """Twice as long as it takes to redeliver the task of a frozen instance."""
 MAX_FINISH_S = 60
 """How long the functions that are running at the end of a test may continue."""
+QUIET_NS = 3 * NANOSECONDS
+"""The wait before idle time is skipped. It need not cover the recovery from a fault, because the test's hold does."""
 _THAW_POLL_NS = NANOSECONDS // 10
 
 
@@ -105,8 +106,8 @@ class Rerun:
 def rerun(subject: Subject, modules: ModuleState, variant: Variant) -> Rerun:
     """Raises NotChecked if the run cannot be observed."""
     run = Rerun(variant)
-    with changes_undone() as paths, modules.restored(), restored_environment(variant.seed_offset):
-        observer = _Observer(subject, modules, run, paths)
+    with changes_undone() as changes, modules.restored(), restored_environment(variant.seed_offset):
+        observer = _Observer(subject, modules, run, changes)
         with (
             patched(Simulation, "palm_observer", observer),
             warnings.catch_warnings(action="ignore"),
@@ -129,10 +130,10 @@ def outside_contact(sim: Simulation) -> str:
 class _Observer:
     """Implements `palm.testing.simulate.Observer` for one rerun."""
 
-    def __init__(self, subject: Subject, modules: ModuleState, run: Rerun, paths: set[Path]) -> None:
+    def __init__(self, subject: Subject, modules: ModuleState, run: Rerun, changes: Changes) -> None:
         self.seed_offset = run.variant.seed_offset
         self.problem = "its test did not start a new simulation when it ran again"
-        self._subject, self._modules, self._run, self._paths = subject, modules, run, paths
+        self._subject, self._modules, self._run, self._changes = subject, modules, run, changes
         self._created = self._held_until_ns = 0
         self._is_open = False
 
@@ -149,6 +150,7 @@ class _Observer:
         fault = self._run.variant.fault
         self._injector = Injector(sim, Plan(0, (fault,) if fault else ()), self._subject.limits, self._on_fault)
         self._is_settled, sim.is_settled = sim.is_settled, self._note_hold
+        sim.idle_time.quiet_ns = QUIET_NS
         sim.idle_time.routine.append(self._check_for_endless_test)
         self._check_for_endless_test()
 
@@ -184,8 +186,9 @@ class _Observer:
             run.copies = [call, *sim.timeline.copies_of(call)]
         try:
             with closing(Inspector(sim)) as inspector:
-                files = data_files(sorted([*sim.folder.rglob("*"), *self._paths]))
-                run.facts = [*read_data(sim, inspector, files), *self._read_tasks(inspector)]
+                files = data_files(sorted([*sim.folder.rglob("*"), *self._changes.paths]))
+                facts = [*read_data(sim, inspector, files), *self._read_tasks(inspector)]
+            run.facts = without_folders(facts, [str(sim.folder), *self._changes.test_folders])
             self.problem = outside_contact(sim)
         except Exception as error:  # such as a locked database; it must not pass for a failure of the test
             self.problem = f"reading the state after its test failed with {type(error).__name__}"

@@ -69,7 +69,7 @@ class Billing(palm.RegisteredServer):
             Path(path).write_text("receipt")
 
     def deposit(self, _) -> int:
-        return self.store.increment("balance")
+        return sql("UPDATE invoice SET attempts = attempts + 1 RETURNING attempts")[0][0]
 
     def charge_with_new_key(self, _) -> None:
         post({"Idempotency-Key": str(uuid.uuid4())})
@@ -117,6 +117,7 @@ class Billing(palm.RegisteredServer):
         with LOCK:
             sql("REPLACE INTO entry (name, text) VALUES (?, ?)", self.message.id, f"{time.time()} {uuid.uuid4()}")
         post({"Idempotency-Key": self.message.id})
+        self.store.increment("stamps")
 
     def add_to_cart(self, item: str) -> None:
         self.cart.append(item)
