@@ -17,7 +17,7 @@ _URL = re.compile(r"""://[^\s"',;?]*""")
 _ADDRESS = re.compile(
     r"""
     (?<![\w.+-])
-    (?: (?P<scheme>[a-zA-Z][\w+]*) :// (?P<credentials>[^\s/"]*@)? )?
+    (?: (?P<scheme>[a-zA-Z][\w+]*) :// (?P<credentials>[^\s/?"]*@)? )?
     (?P<host> [\w.-]+ | \[[\w:]+\] )
     (?: : (?P<port>\d{1,5}) (?![\w@]) )?
     (?(scheme) (?P<path>/[^\s"',;?]*)? (?: \? (?P<query>[^\s"',;]*) )? )

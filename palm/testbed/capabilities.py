@@ -16,6 +16,7 @@ from palm.scenario.actions.registry import ChangeLeader, DropWriteReplies, LoseQ
 from palm.scenario.postgres_urls import destinations_in
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step, When
+from palm.scenario.service_addresses import is_named_in, keeps_real_address
 from palm.scenario.targets import RegistryMembers, registry_members_of
 from palm.sim.history import EntryKind
 from palm.testbed.environment import JOURNAL
@@ -32,6 +33,10 @@ SIMULATOR_ONLY_EVENTS = {
 """Maps each kind of event that only the simulator can observe to the reason why a real run cannot observe it."""
 QUORUM_MEMBERS = 3
 """The number of etcd members to start if the scenario's fault script changes etcd's leader or breaks its quorum."""
+_REAL_ADDRESSES = (
+    "addresses in your code or in a .env file are real in this run: only those of world.services are replaced, "
+    "and only in world.env"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,11 +96,27 @@ def ignored_settings(scenario: Scenario) -> list[str]:
     return notes
 
 
+def real_address_warnings(scenario: Scenario) -> list[str]:
+    """Return what the user should know before real processes run their code, which no sandbox then contains."""
+    world = scenario.world
+    warnings = [_REAL_ADDRESSES]
+    declared = {service.address for service in world.services.values() if service.database is None}
+    if kept := [name for name, value in world.env.items() if keeps_real_address(value, declared)]:
+        warnings.append(
+            f"world.env: not replaced, so any address there is real: {', '.join(kept)}; "
+            "use a declared service's URL, or {NAME.host} and {NAME.port}"
+        )
+    return warnings
+
+
 def _unsupported_blocks(scenario: Scenario) -> Iterator[str]:
     world, remedy = scenario.world, "run the file with --world sim"
-    others = [f"{name} ({service.kind})" for name, service in world.services.items() if service.database is None]
-    if others:
-        yield f"world.services: only the simulator provides {', '.join(others)}; {remedy}"
+    for name, service in world.services.items():
+        if service.database is None and not is_named_in(world.env.values(), name, service):
+            yield (
+                f"world.services: the address of {name} ({service.kind}) is not in world.env, so your servers would "
+                f"reach the real service; pass them its URL, or both {{{name}.host}} and {{{name}.port}}; or {remedy}"
+            )
     # The simulator keeps a run away from these databases. Real processes would change their data.
     for name, value in world.env.items():
         databases = destinations_in(value)

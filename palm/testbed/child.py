@@ -29,6 +29,7 @@ from palm.sim.history import Entry, EntryKind
 from palm.sim.user_code.server_files import as_script
 from palm.testbed.host import CallPadding
 from palm.testbed.mark_faults import MarkFaults
+from palm.testbed.services.faults import count_attempts
 
 
 class Settings(NamedTuple):
@@ -44,6 +45,8 @@ class Settings(NamedTuple):
     """The faults to inject when user code calls `self.mark`. Each fault is paired with the file descriptor of a
     semaphore that limits how many times the fault is injected.
     """
+    attempts_folder: Path | None
+    """The folder in which to count connections to services, or None if the script takes no service down."""
 
 
 def start_child(settings: Settings, config: ChildConfig, parent: Parent) -> ChildProcess:
@@ -86,6 +89,8 @@ def class_of(file: str, class_name: str) -> Callable[[], object]:
 def _main() -> int:
     child = ChildMain(ChildPipes(*map(int, sys.argv[1:])))
     settings: Settings = child.settings
+    if settings.attempts_folder is not None:
+        count_attempts(settings.attempts_folder)
 
     mark_faults = MarkFaults(
         settings.mark_faults, submit=lambda die: die(), die=lambda: os.kill(os.getpid(), signal.SIGKILL)

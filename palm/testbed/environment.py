@@ -6,11 +6,9 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 from palm.errors import ScenarioError
 from palm.scenario.modules import add_to_path
-from palm.scenario.postgres_urls import replace_urls
 from palm.scenario.scenario import Scenario
 from palm.sim.services.postgres.server import REQUIREMENT, TemporaryServer, find_programs
 
@@ -32,16 +30,6 @@ def throwaway_database(scenario: Scenario) -> Iterator[str]:
     with closing(TemporaryServer(programs, _SETTINGS)) as server:
         server.create_database()
         yield server.url
-
-
-def variables_of(scenario: Scenario, folder: Path, database_url: str) -> dict[str, str]:
-    """Return `world.env` with the run's own database, and with a new directory in `folder` for `{folder}`."""
-    files = folder / "files"
-    files.mkdir()
-    variables = {name: value.replace("{folder}", str(files)) for name, value in scenario.world.env.items()}
-    if (declared := scenario.world.database) is not None:
-        variables = {name: replace_urls(value, declared, database_url) for name, value in variables.items()}
-    return variables
 
 
 def enter_environment(scenario: Scenario, variables: Mapping[str, str]) -> None:

@@ -28,6 +28,7 @@ from palm.wire import etcd as wire
 START_TIMEOUT_S = 30.0
 LEADER_POLLS = 100
 _EXEC_WITH_PDEATHSIG = "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, 9); os.execv(sys.argv[1], sys.argv[1:])"
+DYING_WITH_PARENT = (sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG)
 """A wrapper that sets PR_SET_PDEATHSIG and then execs its arguments, so that the program dies with its parent."""
 
 
@@ -237,7 +238,8 @@ class LocalMember:
         self._backup = folder / f"{name}.saved"
         self._log = folder / f"{name}.log"
         self._command = [
-            *(sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, program),
+            *DYING_WITH_PARENT,
+            program,
             f"--name={name}",
             f"--data-dir={self._data}",
             f"--listen-client-urls=http://{self.endpoint}",

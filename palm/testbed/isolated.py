@@ -1,4 +1,4 @@
-"""Runs the `setup` function or the checks of a real run in a new process: `python -m palm.testbed.isolated FILE`.
+"""Runs a real run's `setup` function, fakes or checks in a new process: `python -m palm.testbed.isolated FD PARENT`.
 
 User code reads its settings when it is imported. In the scenario runner, it would keep the database of an earlier seed,
 or that of the simulated half of `--compare`.
@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import pickle
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import closing
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from multiprocessing.connection import Connection, Pipe
 from typing import TypeVar, cast
 
 from palm.errors import HarnessError, PalmError, ScenarioError
@@ -34,21 +33,48 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 
-def call_isolated(
-    settings: RunSettings, variables: Mapping[str, str], function: Callable[[Scenario, A], R], argument: A
-) -> R:
-    """Return `function(scenario, argument)`, or raise its ScenarioError or HarnessError."""
-    with tempfile.NamedTemporaryFile(prefix="palm-real-") as reply:
-        request = pickle.dumps((settings, variables, function, argument))
-        command = [sys.executable, "-P", "-m", "palm.testbed.isolated", reply.name]
-        ended = subprocess.run(command, input=request, env=environment_with_palm())
-        pickled = reply.read()
-    if not pickled:
-        raise HarnessError(f"the process for the scenario's set-up or checks exited with status {ended.returncode}")
-    result = pickle.loads(pickled)
-    if isinstance(result, Exception):
-        raise result
-    return cast(R, result)
+class IsolatedProcess:
+    """A process with the run's environment variables, which keeps its modules and threads from one call to the next."""
+
+    def __init__(self, settings: RunSettings, variables: Mapping[str, str]) -> None:
+        self._connection, theirs = Pipe()
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "palm.testbed.isolated", str(theirs.fileno()), str(settings.parent)],
+                stdin=subprocess.DEVNULL,
+                env=environment_with_palm(),
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # the scenario runner handles Ctrl-C
+            )
+        self._connection.send((settings, variables))
+        self._caller = ThreadPoolExecutor(1)
+
+    async def call(self, function: Callable[[Scenario, A], R], argument: A) -> R:
+        """Return `function(scenario, argument)`, or raise its ScenarioError or HarnessError."""
+        result = await asyncio.wrap_future(self._caller.submit(self._exchange, (function, argument)))
+        if isinstance(result, Exception):
+            raise result
+        return cast(R, result)
+
+    def exit(self) -> None:
+        """End the process, which releases its connections and locks. Programs that it started run until `close`."""
+        self._process.kill()
+
+    def close(self) -> None:
+        """Kill the process, and any that user code has started in it."""
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        self._caller.shutdown()
+        self._connection.close()
+
+    def _exchange(self, request: object) -> object:
+        try:
+            self._connection.send(request)
+            return self._connection.recv()
+        except (EOFError, OSError):
+            status = self._process.wait()
+            return HarnessError(f"the process for the scenario's set-up, fakes or checks exited with status {status}")
 
 
 def prepare_database(scenario: Scenario, url: str) -> None:
@@ -71,20 +97,22 @@ def prepare_database(scenario: Scenario, url: str) -> None:
             raise ScenarioError(f"{scenario.file}: world.env.{JOURNAL}: {error}") from error
 
 
-def _main(reply: str) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # the scenario runner reports Ctrl-C
-    settings, variables, function, argument = pickle.load(sys.stdin.buffer)
-    signal_on_parent_exit(settings.parent, signal.SIGKILL)
-    try:
-        scenario = load_scaled(settings.file, settings.scale, settings.seed)
-        enter_environment(scenario, variables)
-        result = function(scenario, argument)
-    except (ScenarioError, HarnessError) as error:
-        result = error
-    Path(reply).write_bytes(pickle.dumps(result))
-    sys.stdout.flush()
-    os._exit(0)  # do not wait for the threads of user code, such as those of a pool
+def _main(fd: int, parent: int) -> None:
+    signal_on_parent_exit(parent, signal.SIGKILL)
+    os.set_inheritable(fd, False)
+    runner: Connection = Connection(fd)
+    settings, variables = runner.recv()
+    scenario = load_scaled(settings.file, settings.scale, settings.seed)
+    enter_environment(scenario, variables)
+    while True:  # until the runner kills this process
+        function, argument = runner.recv()
+        try:
+            result = function(scenario, argument)
+        except (ScenarioError, HarnessError) as error:
+            result = error
+        sys.stdout.flush()
+        runner.send(result)
 
 
 if __name__ == "__main__":
-    _main(sys.argv[1])
+    _main(*map(int, sys.argv[1:]))

@@ -1,7 +1,7 @@
 """A loopback TCP proxy that injects faults: it can reset connections, and withhold or delay their data.
 
-When a scenario has connection faults, a proxy is placed between each process and its peers or etcd. The proxy sees only
-bytes, so faults that affect single messages are injected by `palm.testbed.shim` instead.
+When a scenario has connection faults, a proxy is placed between each process and its peers, etcd or a service. The
+proxy sees only bytes, so faults that affect single messages are injected by `palm.testbed.shim` instead.
 """
 
 from __future__ import annotations
@@ -30,15 +30,22 @@ class Proxy:
     proxy only on the event loop on which `start` was called.
     """
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, own_port: int = 0) -> None:
         host, _, port = target.rpartition(":")
         self.target = host, int(port)
-        self._listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
+        # An earlier proxy on a given port may still be closing.
+        self._listener = socket.create_server(("127.0.0.1", own_port), backlog=BACKLOG, reuse_port=own_port != 0)
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._open: set[Connection] = set()
         self.lag_s = 0.0
         self.late_bytes = 0
         """The number of bytes that were delayed by `lag`."""
+        self.answer_delay_s = 0.0
+        """The delay of data to the client. Unlike with `lag`, data keeps the delay that applied when it arrived."""
+        self.delayed_answers = 0
+        self.is_resetting = False
+        """Whether each new connection is reset at once."""
+        self.accepted = 0
 
     def start(self) -> Proxy:
         self._server = asyncio.create_task(asyncio.start_server(self._serve, sock=self._listener))
@@ -88,9 +95,11 @@ class Proxy:
         self._add(Connection(self, reader, writer))
 
     def _add(self, connection: Connection) -> None:
+        self.accepted += 1
         self._open.add(connection)
         connection.task.add_done_callback(lambda _: self._open.discard(connection))
-        if self._listener.fileno() < 0:  # it was accepted just before `aclose`
+        is_closed = self._listener.fileno() < 0  # it was accepted just before `aclose`
+        if is_closed or self.is_resetting:
             connection.reset()
 
 
@@ -155,6 +164,10 @@ class Connection:
             self._loop.call_later(self.break_after_s, self.reset)
         elif self._lag_s(direction):
             self._proxy.late_bytes += len(data)
+        if direction is self.to_client and self._proxy.answer_delay_s:
+            arrived_at += self._proxy.answer_delay_s
+            if not direction.chunks:  # otherwise it continues an answer that is still waiting
+                self._proxy.delayed_answers += 1
         direction.chunks.append((arrived_at, data))
         direction.buffered_bytes += len(data)
         self.changed.set()

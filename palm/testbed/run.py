@@ -6,6 +6,7 @@ import asyncio
 import os
 import tempfile
 import time
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -26,12 +27,14 @@ from palm.sim.history import History, results_of
 from palm.sim.kernel import NANOSECONDS
 from palm.testbed.capabilities import ignored_settings, unsupported_parts
 from palm.testbed.config import RunSettings
-from palm.testbed.environment import JOURNAL, throwaway_database, variables_of
+from palm.testbed.environment import JOURNAL, throwaway_database
 from palm.testbed.etcd import RealEtcd, local_etcd
 from palm.testbed.executions import count_repeats
 from palm.testbed.instances import InstanceSlot
-from palm.testbed.isolated import call_isolated, prepare_database
+from palm.testbed.isolated import IsolatedProcess, prepare_database
 from palm.testbed.scale import expand_chaos, scaled
+from palm.testbed.services.fakes import check_with_fakes, serve_fakes
+from palm.testbed.services.services import RealServices, check_installed
 from palm.testbed.testbed import COMMAND, RealTestbed
 
 POLL_INTERVAL_S = 0.05
@@ -97,26 +100,30 @@ def run_real(
             history=History(entries=(), end_ns=0, seed=seed),
             wall_s=0.0,
         )
+    check_installed(scenario)
     settings = RunSettings(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
     begin = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="palm-real-") as folder, throwaway_database(scenario) as database_url:
-        variables = variables_of(scenario, Path(folder), database_url)
-        if database_url or variables.get(JOURNAL):
-            call_isolated(settings, variables, prepare_database, database_url)
         make_testbed = partial(
-            RealTestbed, scaled_scenario, settings, variables, Path(folder), command, make_etcd, record
+            RealTestbed,
+            scaled_scenario,
+            settings,
+            folder=Path(folder),
+            command=command,
+            make_etcd=make_etcd,
+            record=record,
         )
-        testbed, history = asyncio.run(_run(scaled_scenario, make_testbed))
+        testbed, history, checks = asyncio.run(
+            _run_with_services(scaled_scenario, settings, Path(folder), database_url, make_testbed)
+        )
+        if checks is None:
+            checks = evaluate_checks(scaled_scenario, history)
         repeated = count_repeats(Path(folder))
-        if variables or scenario.modules:
-            checks = tuple(call_isolated(settings, variables, evaluate_checks, history))
-        else:
-            checks = tuple(evaluate_checks(scaled_scenario, history))
     return RealResult(
         scenario=scenario.name,
         seed=seed,
         verdict=worst_verdict(checks),
-        checks=checks,
+        checks=tuple(checks),
         skipped=(*ignored_settings(scaled_scenario), *_unaffected_calls(testbed)),
         refused=tuple(testbed.refused),
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
@@ -126,8 +133,45 @@ def run_real(
     )
 
 
-async def _run(scenario: Scenario, make_testbed: Callable[[], RealTestbed]) -> tuple[RealTestbed, History]:
-    testbed = make_testbed()
+async def _run_with_services(
+    scenario: Scenario,
+    settings: RunSettings,
+    folder: Path,
+    database_url: str,
+    make_testbed: Callable[[RealServices], RealTestbed],
+) -> tuple[RealTestbed, History, list[CheckResult] | None]:
+    """Start the services, run the scenario, and evaluate its checks while the services still run.
+
+    Checks that need no process of their own are left to the caller, because they may start an event loop.
+    """
+    async with AsyncExitStack() as stack:
+        services = RealServices(scenario, folder, database_url, stack)
+        await services.start()
+        variables = services.variables()
+
+        def new_process() -> IsolatedProcess:
+            return stack.enter_context(closing(IsolatedProcess(settings, variables)))
+
+        if database_url or variables.get(JOURNAL):
+            setup = new_process()
+            await setup.call(prepare_database, services.database_url)
+            setup.exit()
+        fakes = None
+        if any(service.run for service in scenario.world.services.values()):
+            fakes = new_process()
+            await fakes.call(serve_fakes, services.ports)
+
+        testbed = make_testbed(services)
+        history = replace(await _run(scenario, testbed), mail=services.mail)
+
+        if fakes is not None:
+            return testbed, history, await fakes.call(check_with_fakes, history)
+        if variables or scenario.modules:
+            return testbed, history, await new_process().call(evaluate_checks, history)
+        return testbed, history, None
+
+
+async def _run(scenario: Scenario, testbed: RealTestbed) -> History:
     try:
         await testbed.open()
         script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, testbed.clock.seed)
@@ -136,7 +180,7 @@ async def _run(scenario: Scenario, make_testbed: Callable[[], RealTestbed]) -> t
         await _run_phases(scenario, testbed, script)
         left_open = await testbed.left_open()
         testbed.raise_if_failed()
-        return testbed, _history(scenario, testbed, script, left_open)
+        return _history(scenario, testbed, script, left_open)
     finally:
         await testbed.close()
 

@@ -8,6 +8,7 @@ import asyncio
 import os
 import signal
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from palm.core.kinds import traits_of
@@ -22,6 +23,7 @@ from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
+from palm.scenario.actions.services import ServiceDown
 from palm.server.dispatching import start_dispatcher
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
@@ -35,6 +37,7 @@ from palm.testbed.executions import ExecutionLog
 from palm.testbed.host import CallPadding
 from palm.testbed.mark_faults import MarkFaults
 from palm.testbed.program import Program
+from palm.testbed.services.faults import count_attempts
 
 
 class ServerProcess:
@@ -51,6 +54,10 @@ class ServerProcess:
         run = self._block.run
         self._code = config.upgraded or run
         self._journal = config.variables.get(JOURNAL, "")
+        has_outages = any(isinstance(step.action, ServiceDown) for step in agent.scenario.script)
+        self._attempts_folder = Path(config.folder) if has_outages else None
+        if self._attempts_folder is not None:
+            count_attempts(self._attempts_folder)
         self._program = Program(run.command) if run.command and not config.upgraded else None
         self._make = load_code(self._code) if self._program is None else self._program.make
         self._instance: ServerInstance | None = None
@@ -136,6 +143,7 @@ class ServerProcess:
             agent.settings,
             make_padding,
             self._mark_faults(),
+            self._attempts_folder,
         )
         return partial(start_child, settings)
 

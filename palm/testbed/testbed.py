@@ -40,6 +40,7 @@ from palm.testbed.etcd_faults import EtcdFaults
 from palm.testbed.instances import InstanceSlot, RunProcess
 from palm.testbed.keys import PresetKeys, new_secret
 from palm.testbed.registry_monitor import RegistryMonitor
+from palm.testbed.services.services import RealServices
 from palm.testbed.tokens import Tokens
 
 COMMAND = (sys.executable, "-P", "-m", "palm.testbed")
@@ -59,7 +60,7 @@ class RealTestbed:
         self,
         scenario: Scenario,
         settings: RunSettings,
-        variables: dict[str, str],
+        services: RealServices,
         folder: Path,
         command: Sequence[str] = COMMAND,
         make_etcd: Callable[[Path, int], RealEtcd] = local_etcd,
@@ -79,7 +80,8 @@ class RealTestbed:
         self._failed = ""
         """The first error that invalidates the run, if any."""
         self._scenario = scenario
-        self._variables = variables
+        self._services = services
+        self._variables = services.variables()
         self._folder = folder
         self._record = record and os.path.abspath(record)
         self._started: dict[Peer, RunProcess] = {}
@@ -233,6 +235,9 @@ class RealTestbed:
 
     def revoke(self, step: str, job: str) -> ActionResult:
         return self.registry.administer(step, partial(revoke, members=self.collector.callers(job)))
+
+    def inject_into_service(self, fault: actions.AvailabilityFault) -> ActionResult:
+        return self._services.inject(fault)
 
     def inject_simulator_only(self, fault: actions.SimulatorOnlyAction) -> ActionResult:
         raise AssertionError("`capabilities.unsupported_parts` should have rejected this simulator-only step")

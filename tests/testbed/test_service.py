@@ -114,7 +114,7 @@ def scenario(folder: Path, changes: dict[str, str]) -> Scenario:
     ("changes", "named"),
     [
         ({"  env:": '    bus: {url: "redis://bus.invalid"}\n  env:'}, "bus (Redis)"),
-        ({FAULT: "at: 0s, do: service.down, service: db, for: 1s"}, "step fault: service.down"),
+        ({FAULT: "at: 0s, do: service.lose-replies, service: db, for: 1s"}, "step fault: service.lose-replies"),
         ({FAULT: "at: 0s, do: intercept, effect: COMMIT, fault: crash"}, "step fault: intercept"),
         ({FAULT: "at: 0s, do: journal.down, for: 1s"}, "step fault: journal.down"),
         ({f'DATABASE_URL: "{URL}': f'DATABASE_URL: "{URL}2'}, "DATABASE_URL names a database"),

@@ -7,9 +7,9 @@ from __future__ import annotations
 import argparse
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Iterable, Mapping, Sequence
 
-from palm.cli.output import print_text
+from palm.cli.output import print_notice, print_text
 from palm.errors import ScenarioError
 from palm.sim.repeats import describe_repeats
 
@@ -41,6 +41,7 @@ def run_on_real_processes(
         raise ScenarioError("--trace can record only one real run: give one file and one seed, without --compare")
     if args.trace:
         Path(args.trace).write_bytes(b"")  # truncate the file, because the processes of the run append to it
+    _warn_of_real_addresses(scenarios.values())
     codes = []
     for task in tasks:
         scenario = scenarios[task.path]
@@ -58,6 +59,15 @@ def run_on_real_processes(
         if codes[-1] == 1 and not args.keep_going:
             break
     return worst_exit_code(codes)
+
+
+def _warn_of_real_addresses(scenarios: Iterable[Scenario]) -> None:
+    """Print each warning once, before anything starts, however many files and seeds there are."""
+    from palm.testbed.capabilities import real_address_warnings, unsupported_parts
+
+    running = [scenario for scenario in scenarios if not unsupported_parts(scenario)]
+    for warning in dict.fromkeys(warning for scenario in running for warning in real_address_warnings(scenario)):
+        print_notice("simulate", warning)
 
 
 def _etcd_factory(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:

@@ -82,11 +82,13 @@ ends of a connection.
 NetworkFault = LinkFault | ConnectionFault
 ProcessOrRegistryAction = Crash | Restart | Freeze | DiskFull
 """The actions whose target can be either a server process or the registry (etcd)."""
-ServiceFault = ServiceDown | ServiceSlow | LoseReplies
-"""The actions that inject a fault into a simulated external service, such as an HTTP API."""
+AvailabilityFault = ServiceDown | ServiceSlow
+"""The faults of a service that need no knowledge of its requests, and so work on real processes too."""
+ServiceFault = AvailabilityFault | LoseReplies
+"""The actions that inject a fault into an external service, such as an HTTP API."""
 ClientFault = CrashClient | FreezeClient
 JournalFault = JournalDown | JournalFull | JournalLosesCommits | JournalStandbyDown
-SimulatorOnlyAction = ServiceFault | Intercept | ClientFault | JournalFault
+SimulatorOnlyAction = LoseReplies | Intercept | ClientFault | JournalFault
 """The actions that only the simulator can perform, because they affect the I/O of user code, simulated services or
 simulated client programs.
 """
@@ -100,6 +102,7 @@ Action = (
     | Cancel
     | Revoke
     | RegistryAction
+    | AvailabilityFault
     | SimulatorOnlyAction
 )
 

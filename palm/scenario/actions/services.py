@@ -1,6 +1,6 @@
-"""Scenario actions that inject faults into simulated external services and into the I/O operations of user code.
+"""Scenario actions that inject faults into external services and into the I/O operations of user code.
 
-Service and I/O faults can be injected only in the simulator.
+`service.down` and `service.slow` work in both worlds, and the others only in the simulator.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TIMED_FAULTS = ("freeze", "delay")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceDown:
-    """Makes a simulated external service reset its connections and refuse new ones, without losing its data."""
+    """Makes an external service reset its connections and refuse new ones, without losing its data."""
 
     report_text: ClassVar[ReportText] = ReportText("the service {} was down", "connection failed", "connections failed")
     service: Annotated[str, FieldKey("service", TEXT)]
@@ -31,7 +31,7 @@ class ServiceDown:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceSlow:
-    """Delays each request to a simulated external service by the duration given by the key `by`. The service still
+    """Delays each request to an external service by the duration given by the key `by`. The service still
     executes a delayed request even if the client has timed out.
     """
 

@@ -7,6 +7,7 @@ from typing import Callable, Mapping, Sequence
 
 from palm.fake_etcd.values import EtcdRefused
 from palm.scenario.actions import (
+    AvailabilityFault,
     ClientFault,
     ConnectionFault,
     InProcessFault,
@@ -100,6 +101,9 @@ class SimTestbed:
         return ActionResult(
             count_from_now(lambda: sum(disk.refused for disk in disks)), tuple(disk.free for disk in disks)
         )
+
+    def inject_into_service(self, fault: AvailabilityFault) -> ActionResult:
+        return fail_service(self._cluster, fault)
 
     def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
         if isinstance(fault, Intercept):

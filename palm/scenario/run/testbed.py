@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Mapping, Protocol, Sequence
 
-from palm.scenario.actions import InProcessFault, NetworkFault, SimulatorOnlyAction
+from palm.scenario.actions import AvailabilityFault, InProcessFault, NetworkFault, SimulatorOnlyAction
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.primitives import A, ActionResult, InstanceFaults, RegistryFaults
 from palm.sim.history import Entry
@@ -41,10 +41,11 @@ class Testbed(InstanceFaults[A], Protocol[A]):
     def inject_into_network(self, step: str, fault: NetworkFault) -> ActionResult:
         """Inject a fault, such as a partition or a reset, into the links or open connections of all processes."""
 
+    def inject_into_service(self, fault: AvailabilityFault) -> ActionResult:
+        """Make an external service unavailable or slow."""
+
     def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
-        """Inject a fault that only the simulator supports, such as a failure of a simulated external service or of an
-        I/O operation in user code.
-        """
+        """Inject a fault that only the simulator supports, such as the failure of one I/O operation in user code."""
 
     def arm(self, step: str, fault: MarkFault) -> ActionResult:
         """Arrange for a fault to be injected when user code calls `self.mark` with a matching name."""

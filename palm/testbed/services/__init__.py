@@ -1,0 +1,1 @@
+"""The PostgreSQL, HTTP, Redis and mail services of a scenario on real processes, all on loopback."""

@@ -1,0 +1,81 @@
+"""Serves a real run's fakes, and later runs its checks, in one isolated process that executes each file once."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from collections.abc import Callable, Mapping
+from functools import cache
+from itertools import count
+from pathlib import Path
+from types import ModuleType
+
+from palm.errors import HarnessError, ScenarioError
+from palm.runtime.user_code.loading.packages import name_in_package
+from palm.scenario.checks.evaluate import evaluate_checks
+from palm.scenario.checks.verdict import CheckResult
+from palm.scenario.scenario import Scenario
+from palm.scenario.sources import CodeRef
+from palm.scenario.user_code import import_from
+from palm.sim.history import History
+from palm.sim.services.applications import Mount
+from palm.sim.services.service import LOOPBACK
+from palm.sim.user_code.server_files import as_script, callable_in
+from palm.sim.user_code.shared_modules import SharedModules, file_of
+from palm.sim.user_code.user_files import describe_error, is_user_file
+
+_shared = cache(SharedModules)
+_numbers = count()
+
+
+def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
+    """Load the applications of the HTTP services, and serve each at the port for its name."""
+    from palm.testbed.services.http import serve_in_background
+
+    applications = {}
+    for name, service in scenario.world.services.items():
+        if service.run is None:
+            continue
+        try:
+            applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run)
+        except (HarnessError, ScenarioError) as error:
+            raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
+    serve_in_background(applications)
+
+
+def check_with_fakes(scenario: Scenario, history: History) -> list[CheckResult]:
+    return evaluate_checks(scenario, history, _load)
+
+
+def _load(code: CodeRef) -> Callable[..., object]:
+    for module in list(sys.modules.values()):
+        if _is_users(module):
+            _shared().add(module)
+    if code.module is not None:
+        return import_from(code.module, code.class_name)
+    return callable_in(_shared().find(code.file) or _execute(code.file), code.file, code.class_name)
+
+
+def _execute(path: Path) -> ModuleType:
+    root, in_package = name_in_package(str(path), path.read_bytes())
+    package, dot, _ = in_package.rpartition(".")
+    sys.path.insert(0, root or str(path.parent))
+    sys.path.append(str(path.parent))
+    for sibling in path.parent.glob("*.py"):
+        if _is_users(sys.modules.get(sibling.stem)):
+            del sys.modules[sibling.stem]  # it may be another folder's; if not, an import finds it again by its file
+    spec = importlib.util.spec_from_file_location(f"{package}{dot}palm_scenario_{next(_numbers)}", path)
+    assert spec is not None and spec.loader is not None, "the loader has found the file"
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    _shared().add(module)
+    try:
+        with as_script(path):
+            spec.loader.exec_module(module)
+    except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
+        raise ScenarioError(f"{path} does not load: {describe_error(error, path)}") from error
+    return module
+
+
+def _is_users(module: ModuleType | None) -> bool:
+    file = file_of(module)
+    return bool(file) and is_user_file(file)

@@ -1,0 +1,95 @@
+"""Makes a real service unavailable or slow, through a proxy in the scenario runner.
+
+During an outage the proxy's port is closed, because clients treat a refused connection differently from a broken one.
+The kernel tells nobody of a refusal, so the servers count their own attempts: a fault must be known to have had effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from palm.scenario.primitives import ActionResult, count_from_now
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.services.service import LOOPBACK
+from palm.testbed.proxy import Proxy
+
+
+class ServiceProxy:
+    """Forwards a reserved port to a service's port. Faults may overlap.
+
+    If `clients_count_attempts` is false, an outage leaves the port open, and resets and counts each new connection.
+    """
+
+    def __init__(self, port: int, service_port: int, folder: Path, *, clients_count_attempts: bool) -> None:
+        self.port = port
+        self._make_proxy = partial(Proxy, f"{LOOPBACK}:{service_port}", port)
+        self._proxies = [self._make_proxy().start()]
+        """The last is the current one. Each outage closes one."""
+        self._closing: list[asyncio.Task[None]] = []
+        self._closes_port = clients_count_attempts
+        self._attempts = _attempts_file(folder, port)
+        self._attempts.touch()
+        self._outages = 0
+        self._delays_ns: list[int] = []
+
+    def go_down(self) -> ActionResult:
+        proxy = self._proxies[-1]
+        self._outages += 1
+        proxy.is_resetting = True
+        broken = proxy.cut()
+        if self._closes_port:
+            self._closing.append(asyncio.create_task(proxy.aclose()))
+            refused = count_from_now(lambda: self._attempts.stat().st_size)
+        else:
+            refused = count_from_now(lambda: proxy.accepted)
+        return ActionResult.until_ended(lambda: broken + refused(), self._end_outage)
+
+    def slow_down(self, delay_ns: int) -> ActionResult:
+        self._delays_ns.append(delay_ns)
+        self._apply_delays()
+        delayed = count_from_now(lambda: sum(proxy.delayed_answers for proxy in self._proxies))
+        return ActionResult.until_ended(delayed, partial(self._end_delay, delay_ns))
+
+    async def aclose(self) -> None:
+        await asyncio.gather(*self._closing, self._proxies[-1].aclose())
+
+    def _end_outage(self) -> None:
+        self._outages -= 1
+        if self._outages:
+            return
+        if self._closes_port:
+            self._proxies.append(self._make_proxy().start())
+            self._apply_delays()
+        else:
+            self._proxies[-1].is_resetting = False
+
+    def _end_delay(self, delay_ns: int) -> None:
+        self._delays_ns.remove(delay_ns)
+        self._apply_delays()
+
+    def _apply_delays(self) -> None:
+        self._proxies[-1].answer_delay_s = sum(self._delays_ns) / NANOSECONDS
+
+
+def count_attempts(folder: Path) -> None:
+    """From now on, append a byte to a proxy's file in `folder` whenever Python code in this process connects to it."""
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "socket.connect" or arguments[1][:1] != (LOOPBACK,):
+            return
+        with suppress(OSError):  # the port is not a proxy's, or the script has filled the disk
+            fd = os.open(_attempts_file(folder, arguments[1][1]), os.O_WRONLY | os.O_APPEND)
+            with open(fd, "wb") as file:
+                file.write(b".")
+
+    sys.addaudithook(on_event)
+
+
+def _attempts_file(folder: Path, port: int) -> Path:
+    return folder / f"attempts-{port}"
