@@ -1,6 +1,7 @@
 """Runs the commands of docs/web-service.md on a copy of examples/web, whose own tests pytest collects."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -37,6 +38,26 @@ def test_guide_quotes_the_example():
     assert block in source
 
 
+def test_scenario_guide_quotes_the_example():
+    guide = (DOCS / "both-worlds.md").read_text(encoding="utf-8")
+    files = ("crash.yaml", "outside.py", "src/inventory/checkout.py")
+    sources = " ".join(" ".join((EXAMPLE / file).read_text().split()) for file in files)
+    quoted = [block for language, block in code_blocks(guide) if language in ("py", "text") and "seed 1" not in block]
+    assert quoted and [block for block in quoted if " ".join(block.split()) not in sources] == []
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("key", "verdict"), [("receipt.id", "holds"), ("str(uuid.uuid4())", "broken")])
+def test_double_charge_is_found_in_both_worlds(key, verdict, running, tmp_path):
+    require("redis")
+    server = tmp_path / "src/inventory/checkout.py"
+    server.write_text("import uuid\n" + server.read_text().replace('Key": receipt.id', f'Key": {key}'))
+    output = start(command_with("palm simulate"), tmp_path, running).communicate()[0]
+    assert f"simulated {verdict}, real {verdict}" in output and "DIFFERS" not in output, output
+    assert len(re.findall(r"\d+ charges for 40 orders", output)) == (2 if verdict == "broken" else 0), output
+    assert output.count("each_order_is_mailed: passed") == 2, output
+
+
 def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
     """The gateway has a token of its own, as it must beyond loopback."""
     require("curl")
@@ -63,7 +84,6 @@ def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
 @pytest.mark.parametrize(
     ("command", "summary"),
     [
-        ("simulate", "real: main: sent 40  delivered 40"),
         ("check", "0 errors, 0 questions, 2 accepted. Checked 6 of 6 functions."),
     ],
 )

@@ -8,3 +8,12 @@ class Settings(BaseSettings):
 
     database_url: str
     password_iterations: int = 600_000
+
+
+class CheckoutSettings(BaseSettings):
+    model_config = Settings.model_config
+
+    bank_url: str
+    redis_url: str
+    smtp_host: str
+    smtp_port: int = 25

@@ -26,9 +26,9 @@ def prepare(sim: Simulation) -> None:
     os.environ["PASSWORD_ITERATIONS"] = "1"
 
 
-def rope_orders(random: Random) -> Iterator[bytes]:
+def rope_orders(random: Random) -> Iterator[dict]:
     while True:
-        yield b'{"item": "rope", "count": %d}' % random.randint(1, 3)
+        yield {"item": "rope", "count": random.randint(1, 3)}
 
 
 def stock_adds_up(history: object = None) -> None:
