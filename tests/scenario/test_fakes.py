@@ -12,6 +12,7 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
 from palm.testbed.run import run_real
 from tests.support.real_runs import COMMAND, cheap_processes
+from tests.support.tools import require
 
 SERVER = """
 import os, urllib.request
@@ -35,6 +36,15 @@ CHECK = """
 def check(history):
     {lazy_import}
     assert sorted(paid) == ["/a", "/b"], paid
+"""
+ENGINE = """
+import sqlalchemy
+
+engine = sqlalchemy.create_engine(os.environ["DB"])
+
+def check(history):
+    with engine.connect() as db:
+        assert db.scalar(sqlalchemy.text("SELECT 1")) == 1
 """
 SCENARIO = """
 palm: scenario/1
@@ -92,6 +102,16 @@ def test_check_sees_the_requests_of_its_run_and_nothing_of_the_servers(tmp_path,
 def test_program_sees_the_requests(tmp_path, program):
     block = f'programs: [{{id: audit, host: edge, start: 2s, run: "{program}:check"}}]'
     assert_holds_twice(scenario(tmp_path, "fake_bank.py", "payer.py", [], block))
+
+
+def test_check_can_use_the_engine_of_a_program_that_has_exited(tmp_path):
+    require("postgres")
+    program = 'programs: [{id: audit, host: edge, run: "fake_bank.py:check"}]'
+    files = {"fake_bank.py": "paid = []" + FAKE + SERVER + ENGINE}
+    file = Path(scenario(tmp_path, "fake_bank.py", "fake_bank.py", ["fake_bank.py"], program, files).file)
+    database = '    db: {url: "postgresql://db/pay"}\n  env: {DB: "postgresql+psycopg://db/pay", '
+    file.write_text(file.read_text().replace("  env: {", database))
+    assert_holds_twice(load(file))
 
 
 def test_copy_that_a_test_has_imported_is_neither_used_nor_replaced(tmp_path, monkeypatch):

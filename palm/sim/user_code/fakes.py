@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+from palm.sim.libraries.sqlalchemy.engines import engine_class, with_own_pool
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.patching.patches import patched
+from palm.sim.user_code.patching.patches import Patches, patched
 from palm.sim.user_code.shared_modules import SharedModules
 
 
@@ -55,6 +57,19 @@ def hidden() -> Iterator[None]:
         yield
     if _state.is_exposed:  # a running program may import a fake later
         expose()
+
+
+def separate_pools() -> None:
+    """Keep a program's connections, which close when it exits, out of the engines in the fakes' modules."""
+
+    def find_owner() -> object:
+        process = current_process()
+        return None if process is None or process.state.is_server else process
+
+    if _state.shared is not None:
+        patches = Patches()
+        patches.wrap(engine_class(), "raw_connection", partial(with_own_pool, find_owner))
+        sandbox.at_end(patches.restore)
 
 
 def _wants_own_copy() -> bool:

@@ -1,7 +1,8 @@
 """Gives each simulated process its own connections of an engine, which a module usually creates on import.
 
 Three ways differ on purpose. `replace_pool` serves the engines among a process's globals, `separate_engine_pools`
-those that lead to a real PostgreSQL server, and `with_own_pool` those of a web process, wherever it keeps them.
+those that lead to a real PostgreSQL server, and `with_own_pool` those of a web process or a scenario's program,
+wherever it keeps them.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ def replace_pool(engine: Any) -> None:
         engine.pool = engine.pool.recreate()  # `dispose(close=False)` needs SQLAlchemy 1.4.33
 
 
-def with_own_pool(find_owner: Callable[[], object], real: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def with_own_pool(find_owner: Callable[[], object], real: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `Engine.raw_connection`, so that each owner other than None has its own pools."""
     pools: dict[tuple[object, object], Any] = {}
 
-    def raw_connection(engine: Any) -> Any:
+    def raw_connection(engine: Any, **options: Any) -> Any:
         if (owner := find_owner()) is None or not has_own_pool(engine):
-            return real(engine)
+            return real(engine, **options)
         if (key := (owner, engine.pool)) not in pools:
             pools[key] = engine.pool.recreate()
         return pools[key].connect()
