@@ -249,8 +249,18 @@ RECEIVED_FAILURE_IS_NO_WARNING = Difference(
     "0.11.0 warned about it too, and so failed a test that expected the error under `-W error`.",
     ("tests/testing/web/test_requests.py::test_a_failed_lifespan_names_its_cause",),
 )
+SCENARIO_TAKES_AN_ORDINARY_SERVICE = Difference(
+    "a scenario takes a mail service, payloads that are not bytes, and `service.down` on real processes",
+    "0.12.0 refused them, so the scenario of an ordinary service ran in neither world.",
+    (
+        "tests/cli/test_bad_input.py::test_runtime_mistake_is_one_line[payloads of text]",
+        "tests/scenario/test_postgres.py::test_a_service_that_cannot_run_is_rejected_when_the_file_is_read",
+        "tests/testbed/test_service.py::test_unsupported_part_is_refused_by_name_before_anything_starts",
+    ),
+)
 
 ACCEPTED = (
+    SCENARIO_TAKES_AN_ORDINARY_SERVICE,
     LARGE_RESULTS_ARE_STREAMED,
     REPORT_COUNTS_REPEATS,
     REAL_RUN_TAKES_ENV,
