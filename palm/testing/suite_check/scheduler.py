@@ -45,7 +45,7 @@ PAIRS_SHARE = 0.5
 """Pairs are tried only while less than this share of the budget is spent, so that the rest goes to new endpoints."""
 MIN_NEW_MODULES = 30
 """How many modules must have been imported for another warm-up to pay."""
-_LATE_FIELDS = ("status", "route", "is_route_new", "view", "mutations", "body", "tests_writes", "endings")
+_LATE_FIELDS = ("status", "route", "is_route_new", "view", "mutations", "body", "tests_writes", "endings", "is_undone")
 """The attributes of a request that a snapshot from before it lacks, apart from its writes."""
 
 
@@ -265,7 +265,8 @@ class Scheduler:
             result.findings, result.gaps = self._run_children(replay)
         except RolledBack:
             result.has_written, result.is_rolled_back = False, True
-            if replay.requests[0].endings != {"ROLLBACK"}:  # another request of this kind may keep its writes
+            is_certain = replay.requests[0].is_undone or replay.requests[0].endings == {"ROLLBACK"}
+            if not is_certain:  # another request of this kind may keep its writes
                 self._allow_retry(replay)
         except NotChecked as error:
             result.reason = str(error)

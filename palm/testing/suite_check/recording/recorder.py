@@ -28,6 +28,7 @@ _CALLS_OVERLAP = "the test ran several functions at once, so their writes cannot
 _LATE_WRITE = "it writes while its response's body is read or closed, which a replay leaves out"
 _USES_TABLE = re.compile(r"(?i)\b(FROM|INTO|UPDATE)\b")
 _ENDING = re.compile(r"(?i)\s*(COMMIT|RELEASE|ROLLBACK)\b")
+_SAVEPOINT = re.compile(r"(?i)\s*(?:SAVEPOINT|(?P<rollback>ROLLBACK)\b.*\bTO(?:\s+SAVEPOINT)?)\s+\W?(?P<name>\w+)")
 _IS_INSIDE_REQUEST = ContextVar("palm.testing.is_inside_request", default=False)
 _OUTER_CALLS = ContextVar[tuple[Request, ...]]("palm.testing.outer_calls", default=())
 _STREAMING = ContextVar[Request | None]("palm.testing.streaming", default=None)
@@ -159,12 +160,12 @@ class Recorder:
         return next(iter(awaiting), None)
 
     def _note_statement(self, request: Request, sql: str, database: Hashable) -> Request | None:
-        if request.writes and (ending := _ENDING.match(sql)):
-            request.endings.add(ending[1].upper())
+        _note_transaction_control(request, sql)
         if (write := write_in(sql)) is None:
             return _awaiting_copy(request, database) if _USES_TABLE.search(sql) else None
         is_first = not request.writes
         request.writes.append(write)
+        request.is_undone = False
         if is_first:
             request.database = database
             is_preamble = write.verb == "INSERT" and bool(self.preambles) and current_origin().source in self.preambles
@@ -213,6 +214,19 @@ class Recorder:
             request.problem = str(error)
         except Exception as error:  # the test must keep its result, whatever has gone wrong
             request.problem = f"recording it failed: {type(error).__name__}: {str(error).partition(chr(10))[0]:.200}"
+
+
+def _note_transaction_control(request: Request, sql: str) -> None:
+    if request.writes and (ending := _ENDING.match(sql)):
+        request.endings.add(ending[1].upper())
+    if (savepoint := _SAVEPOINT.match(sql)) is None:
+        return
+    if savepoint["rollback"]:
+        request.is_undone |= savepoint["name"] in request.clean_savepoints
+    elif request.is_undone or not request.writes:
+        request.clean_savepoints.add(savepoint["name"])
+    else:
+        request.clean_savepoints.discard(savepoint["name"])
 
 
 def _awaiting_copy(request: Request, database: Hashable) -> Request | None:

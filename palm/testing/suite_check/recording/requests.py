@@ -63,6 +63,8 @@ class Request:
         is_client_known: False if it was first seen when it entered the framework.
         tests_writes: Those of its writes that have flushed changes of the test.
         endings: Which of `COMMIT`, `RELEASE` and `ROLLBACK` came after its first write.
+        clean_savepoints: The savepoints that it has set while it had no write to keep.
+        is_undone: Whether it has rolled back to one of those since its last write.
         has_lifespan: Whether the test has run the application's lifespan.
         database: A value that identifies the database of the writes.
         postgres_names: The names of the PostgreSQL databases that it has used.
@@ -92,6 +94,8 @@ class Request:
     is_client_known: bool = True
     tests_writes: set[Write] = field(default_factory=set)
     endings: set[str] = field(default_factory=set)
+    clean_savepoints: set[str] = field(default_factory=set)
+    is_undone: bool = False
     start: Request | None = None
     delivery: Delivery | None = None
 
@@ -126,7 +130,8 @@ class Request:
         """A text that is equal for requests that probably take the same path through the application."""
         writes = sorted(set(map(str, self.writes)))
         # The endings tell a dry run from a request that keeps the same writes.
-        return f"{self.endpoint_key} {'refused' if self.is_refused else 'accepted'} {writes} {sorted(self.endings)}"
+        endings = "undone" if self.is_undone else sorted(self.endings)
+        return f"{self.endpoint_key} {'refused' if self.is_refused else 'accepted'} {writes} {endings}"
 
     @property
     def has_safe_method(self) -> bool:

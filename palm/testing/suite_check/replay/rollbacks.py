@@ -8,30 +8,28 @@ from __future__ import annotations
 
 import gc
 import inspect
-import re
 import sys
 from contextlib import suppress
 from functools import partial
 from types import ModuleType
 from unittest.mock import Mock
 
-from palm.sim.timeline.model import Step
 from palm.testing.explorer.module_state import is_test_module
 from palm.testing.suite_check.recording.requests import Request
-from palm.testing.suite_check.replay.runs import Commits
+from palm.testing.suite_check.replay.runs import Commits, Run
 from palm.testing.suite_check.results import ReplayDiffers, RolledBack
 
-_SAVEPOINT = re.compile(r"(?i)\s*(?:SAVEPOINT|(?P<rollback>ROLLBACK)\b.*\bTO(?:\s+SAVEPOINT)?)\s+\W?(?P<name>\w+)")
 
-
-def check_commit(request: Request, statements: list[Step], *, is_pair: bool) -> None:
+def check_commit(request: Request, run: Run, turn: int, *, is_pair: bool) -> None:
     """Check that the replay of a request has committed a write.
 
     Raises:
         RolledBack: If it has not, and the request would write nothing in production either.
         ReplayDiffers: If it has not, although it would.
     """
-    if not request.writes or any(map(Commits().is_commit, _without_undone(statements))):
+    has_changed_rows = bool(run.first_facts) if turn == 0 else run.facts != run.first_facts
+    has_committed = not request.is_undone and any(map(Commits().is_commit, run.statements(turn)))
+    if not request.writes or has_changed_rows or has_committed:
         return
     if request.is_refused and is_pair:
         return  # it may be accepted if it overlaps the other request
@@ -43,20 +41,6 @@ def check_commit(request: Request, statements: list[Step], *, is_pair: bool) -> 
         raise RolledBack("its writes were rolled back")
     if not request.is_refused:
         raise ReplayDiffers(f"its replay committed nothing, {reason}")
-
-
-def _without_undone(statements: list[Step]) -> list[Step]:
-    """Leave out the statements that a rollback to a savepoint has undone."""
-    kept: list[Step] = []
-    positions: dict[str, int] = {}
-    for step in statements:
-        kept.append(step)
-        for match in filter(None, (_SAVEPOINT.match(sql) for sql, _ in step.statements)):
-            if match["rollback"]:
-                del kept[positions.get(match["name"], len(kept)) :]
-            else:
-                positions[match["name"]] = len(kept)
-    return kept
 
 
 def _is_commit_patched() -> bool:

@@ -113,7 +113,7 @@ class Judge:
         first = runs.serial((0, 1))
         for position in (0, 1) if self._is_pair else (0,):
             _compare_with_test(requests[position], first, position)
-            check_commit(requests[position], first.statements(position), is_pair=self._is_pair)
+            check_commit(requests[position], first, position, is_pair=self._is_pair)
         self._serial_runs: dict[Order, Run] = {(0, 1): first}
         if self._is_pair:
             self._serial_runs[1, 0] = runs.serial((1, 0))
