@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm import RegisteredServer
+from palm.sim.timeline.targets import key_of
 from palm.testing import simulate
 
 CLOSED_WITHIN_S = 2.5
@@ -165,3 +166,12 @@ def test_change_that_arrives_after_the_reader_has_left_is_delivered(sim, events:
     sim.run(1)
 
     assert events == ["continued", "closed"]
+
+
+def test_failure_report_can_read_the_steps_of_a_watch(sim) -> None:
+    """The watch's first request has no key."""
+    client = sim.client()
+    client.store("room").put("left", b"no")
+    visit(sim, client, "room.listen", {"how": "quiet"})
+
+    assert None in [key_of(step) for step in sim.timeline.steps if step.kind == "store"]

@@ -53,7 +53,10 @@ class Target(NamedTuple):
 
 def key_of(step: Step) -> str | None:
     """Return the key or URL of a request, which is the second word of its description."""
-    return step.description.split()[1] if step.kind in ("store", "redis", "http") and " " in step.description else None
+    if step.kind not in ("store", "redis", "http"):
+        return None
+    words = step.description.split()
+    return words[1] if len(words) > 1 else None
 
 
 def is_transaction_control(step: Step, excluding: tuple[str, ...] = ()) -> bool:
