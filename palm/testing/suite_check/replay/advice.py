@@ -74,6 +74,7 @@ _SQLALCHEMY = _SQL._replace(
     constraint="`UniqueConstraint`",
     violation="`IntegrityError`",
     own_columns="in `values()`",
+    immediate="`BEGIN IMMEDIATE` (in a listener for the engine's `begin` event)",
 )
 
 _QUESTIONS = {
