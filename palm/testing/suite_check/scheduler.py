@@ -140,7 +140,8 @@ class Scheduler:
     def _on_request_begin(self, request: Request) -> None:
         if request.problem:
             return
-        self._unflushed.begin_request()
+        if self._recorder.current is request:  # the changes before an eager task are its caller's, and not the test's
+            self._unflushed.begin_request()
         self._last_seats.prepare(request)
         # A request can use up what its replay needs, such as a nonce in memory or the values of a mock. A snapshot from
         # before it has that, but is only the second choice: its caches are cold.
@@ -150,7 +151,8 @@ class Scheduler:
             self._early_children[request] = self._fork([request])
 
     def _on_request_end(self, request: Request) -> None:
-        self._unflushed.end_request()
+        if request.delivery is None or self._recorder.current is None:
+            self._unflushed.end_request()
         early_child = self._early_children.pop(request, None)
         if request.writes and request.status == 500:
             request.problem = request.problem or "it failed in the test"

@@ -66,7 +66,7 @@ class Shop(palm.RegisteredServer):
 
     @palm.rpc
     def stores(self) -> None:
-        self.store.set("state", b"packed")
+        self.store.put("state", b"packed")
 """
 
 SERVER_TESTS = """

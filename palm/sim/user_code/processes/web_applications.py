@@ -69,6 +69,11 @@ class ApplicationState(ProcessGlobals):
                 self._separate_state_attribute(app)
         self._shared_caches = [cache for cache in caches_among(self._seen.values()) if id(cache) in self._shared]
 
+    def add_server(self, server: object) -> None:
+        """Separate the attributes of a PALM server that an application calls directly. Searches skip such objects."""
+        with self._modules.outside_processes(), self.outside_processes():
+            self._add_parts(self._search([_attributes(server)]))
+
     def fork(self, process: object) -> None:
         super().fork(process)
         running = current_process()

@@ -173,7 +173,9 @@ class Runs:
         else:
             app = applications.wrap_wsgi(requests, stand_ins)
         for request in requests:
-            sim.web_state.add(request.app if request.delivery is None else request.delivery.server, ())
+            sim.web_state.add(request.app, ())
+            if request.delivery is not None:
+                sim.web_state.add_server(request.delivery.server)
         self._server = sim.serve_web(app, instances=2)
         self._is_fresh = True
 
