@@ -120,6 +120,7 @@ def _show(args: argparse.Namespace) -> int:
         for key, value in entry.items():
             print_text(f"{key:>10}  {value if isinstance(value, str) else json.dumps(value)}")
         print(f"{'payload':>10}  {stored.letter.payload[:200]!r}{' ...' if len(stored.letter.payload) > 200 else ''}")
+        print(f"{'reproduce':>10}  palm reproduce --letter {stored.id} SERVER")
     return 0
 
 

@@ -31,7 +31,7 @@ class _Version(argparse.Action):
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code: 0 for success, 1 for failure, 2 for a usage error.
 
-    The subcommands `check`, `simulate`, `scenario`, `calibrate` and `plan` define their own exit codes.
+    The subcommands `check`, `reproduce`, `simulate`, `scenario`, `calibrate` and `plan` define their own exit codes.
     """
     _open_streams()
     if isinstance(sys.stdout, TextIOWrapper):

@@ -40,6 +40,8 @@ GROUPS: Final = {
     "test in the simulator": {
         "check": "find races and lost effects in a server without writing a test "
         "(exit code: 0 no error, 1 errors, 2 nothing could be checked)",
+        "reproduce": "run a failed task or a dead letter again in the simulator "
+        "(exit code: 0 no error, 1 the same error, 2 it could not run, 3 another error)",
         "simulate": "run scenario files in the simulator or on real processes "
         "(exit code: 0 all checks hold, 1 a check is broken, 2 inconclusive, 3 the run could not be performed)",
         "scenario": "validate scenario files, or print their JSON Schema",

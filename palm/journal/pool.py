@@ -70,12 +70,14 @@ class PooledJournal:
 
     failures = (JournalError,)
 
-    def __init__(self, database: Database, migrations: Sequence[Migration] = MIGRATIONS) -> None:
+    def __init__(
+        self, database: Database, migrations: Sequence[Migration] = MIGRATIONS, *, migrates: bool = True
+    ) -> None:
         self.url = database.url
         self.dialect = database.dialect
         self._database = database
         self._migrations = migrations
-        self._is_migrated = False
+        self._is_migrated = not migrates
         self._may_lack_connection = False
         """Whether a connection has been refused, or a listener has lost its own, since the last transaction."""
         self._keeps_none_until = 0.0

@@ -33,12 +33,14 @@ def register_database(name: str, database: Database) -> None:
     _REGISTERED[name] = database
 
 
-def open_journal(url: str = "", migrations: Sequence[Migration] = MIGRATIONS) -> Journal:
+def open_journal(url: str = "", migrations: Sequence[Migration] = MIGRATIONS, *, migrates: bool = True) -> Journal:
     """Return the journal at a URL or path, without connecting. The default is a file in the user's state directory.
+
+    Its first use creates or upgrades its tables, unless `migrates` is false.
 
     Raises BadRequest if the URL is not supported.
     """
-    return PooledJournal(database_at(url or default_path()), migrations)
+    return PooledJournal(database_at(url or default_path()), migrations, migrates=migrates)
 
 
 def default_path() -> str:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from palm.core.route import Branching, Stage
-from palm.errors import HandlerFailed
+from palm.errors import DeadlineExpired, DependencyFailed, HandlerFailed, JobCancelled
 from palm.ports.journal import Row
 from palm.tasks.records import decode_error, parse_queue
 
@@ -27,6 +27,11 @@ class FailedStage(NamedTuple):
 
 class MissingInput(NamedTuple):
     reason: str
+
+
+def can_reproduce(error: Exception | None) -> bool:
+    """Whether a task's error has come from running it."""
+    return error is not None and not isinstance(error, JobCancelled | DependencyFailed | DeadlineExpired)
 
 
 def failed_stage_of(row: Row) -> FailedStage | MissingInput:

@@ -82,7 +82,7 @@ class TaskTable:
             wanted = set(ids)
             added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
             if added and (missing := blocking.missing_parent(tx, min(added))) is not None:
-                raise self._no_such_task(missing)
+                raise self.no_such_task(missing)
             if request.when != "done":
                 conditions.record_parents(tx, added)
             blocking.advance(tx, added)
@@ -357,14 +357,14 @@ class TaskTable:
         """Return columns of a task. Raises NoSuchTask if it does not exist, or is past its `keep`."""
         rows = tx.execute(*self._query_by_id(id, columns))
         if not rows:
-            raise self._no_such_task(id)
+            raise self.no_such_task(id)
         return rows[0]
 
     def _query_by_id(self, id: str, columns: str) -> Statement:
         sql = f"SELECT {columns} FROM palm_tasks WHERE namespace = ? AND id = ? AND {_NOT_EXPIRED}"
         return sql, [self.namespace, id, time.time()]
 
-    def _no_such_task(self, id: str) -> NoSuchTask:
+    def no_such_task(self, id: str) -> NoSuchTask:
         return NoSuchTask(
             f"there is no task {id!r} in namespace {self.namespace!r} of the journal {self.journal.url}: "
             "it was never enqueued, was deleted, or has expired (see `keep`)"

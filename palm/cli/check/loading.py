@@ -1,4 +1,4 @@
-"""Loads the server and the set-up function of `palm check`, under its guard."""
+"""Loads the servers and the set-up function of `palm check` and `palm reproduce`, under their guard."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import inspect
 import os
 import re
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
@@ -29,36 +30,49 @@ from palm.testing.simulate import Simulation
 
 
 def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subject:
-    """Load the program as `palm run` does, or else a module of Django tasks.
+    [server], setup = load_servers([program], setup_name, guard)
+    return Subject(*server, setup)
 
-    Raises BadRequest if it or the set-up function does not load.
+
+def load_servers(
+    programs: Sequence[Program], setup_name: str | None, guard: Guard, *, as_deployed: bool = False
+) -> tuple[list[ServerSpec], Setup | None]:
+    """Load each program as `palm run` does, or else as a module of Django tasks. Each gives one server.
+
+    With `as_deployed`, a module gives all its servers instead, and tasks give none, because Django's workers run them.
+    Raises BadRequest if a program or the set-up function does not load.
     """
-    if program.command:
+    if any(program.command for program in programs):
         raise BadRequest("only servers in Python can be checked")
     guard.patch_drivers()
-    file = program.file and os.path.join(program.folder, program.file)
-    # As with `python`, only the script's own folder comes before PYTHONPATH and the installed packages.
-    module = _tasks_module(program)
-    sys.path.insert(0, os.path.dirname(program.real_file) if file and not module else program.folder)
-    sys.path.append(program.folder)
+    modules = list(map(_tasks_module, programs))
+    for program, module in zip(programs, modules, strict=True):
+        # As with `python`, only the script's own folder comes before PYTHONPATH and the installed packages.
+        sys.path.insert(0, os.path.dirname(program.real_file) if program.file and not module else program.folder)
+        sys.path.append(program.folder)
+    servers: list[ServerSpec] = []
+    task_servers: list[ServerSpec] = []
     setup, setup_problem = None, ""
     try:
         if setup_name:
-            setup = _with_database_access(_load_setup(setup_name, program.folder), guard)
+            setup = _with_database_access(_load_setup(setup_name, programs[0].folder), guard)
             setup_problem = _set_up_before_import(setup, guard)
-        tasks = django_project.task_server(module) if module else None
-        server, name, functions = tasks or _load_server(program, file, guard)
+        for program, module in zip(programs, modules, strict=True):
+            if module and (tasks := django_project.task_server(module)):
+                task_servers.append(ServerSpec(*tasks))
+            else:
+                servers += _run_program(program, guard, serves_all=as_deployed)
     except PalmError as error:
         if error.__cause__ is None:  # none of the user's code has raised
             raise
         lines = str(error), setup_problem, empty_directory_hint(error, guard.project)
         raise BadRequest("\n".join(filter(None, lines))) from error
     guard.files.keep()
-    if tasks or django_project.has_tasks() or django_project.has_database():
+    if task_servers or django_project.has_tasks() or django_project.has_database():
         refused_at_import = list(guard.refusals)
-        setup = django_project.with_database_and_workers(setup, guard, is_server=tasks is None)
+        setup = django_project.with_database_and_workers(setup, guard, is_server=not task_servers)
         guard.refusals += refused_at_import
-    return Subject(server, name, functions, setup)
+    return (servers if as_deployed else servers + task_servers), setup
 
 
 def _with_database_access(setup: Setup, guard: Guard) -> Setup:
@@ -97,7 +111,8 @@ def _tasks_module(program: Program) -> str:
     return "" if has_server or ".." in path.parts else ".".join(path.with_suffix("").parts)
 
 
-def _load_server(program: Program, file: str, guard: Guard) -> ServerSpec:
+def _run_program(program: Program, guard: Guard, *, serves_all: bool) -> list[ServerSpec]:
+    file = program.file and os.path.join(program.folder, program.file)
     found: list[ServerSpec] = []
 
     def serve(spec: ServerSpec) -> int:
@@ -105,11 +120,15 @@ def _load_server(program: Program, file: str, guard: Guard) -> ServerSpec:
         return 0
 
     with suppress(SystemExit):  # `run_server` does not return
-        run_program(replace(program, file=file, folder=str(guard.folder)), serve)
-    [(server, name, functions)] = found
-    if file and server.__module__ == "__main__":
+        run_program(replace(program, file=file, folder=str(guard.folder)), serve, serves_all=serves_all)
+    return [_from_shared_module(spec, program) for spec in found]
+
+
+def _from_shared_module(spec: ServerSpec, program: Program) -> ServerSpec:
+    server, name, functions = spec
+    if program.file and server.__module__ == "__main__":
         # The set-up function may import the file and patch it, so there must be only one copy in use.
-        module = sys.modules.setdefault(Path(file).stem, sys.modules["__main__"])
+        module = sys.modules.setdefault(Path(program.file).stem, sys.modules["__main__"])
         if os.path.realpath(getattr(module, "__file__", None) or "") == program.real_file:
             server = getattr(module, server.__name__, server)
     return ServerSpec(server, name, functions)

@@ -41,15 +41,15 @@ class JournalDeadLetterStore(DeadLetterStore):
     be written to the journal.
     """
 
-    def __init__(self, url: str, folder: str, namespace: str, *, max_letters: int = MAX_LETTERS) -> None:
+    def __init__(self, journal: str | Journal, folder: str, namespace: str, *, max_letters: int = MAX_LETTERS) -> None:
         super().__init__(folder, namespace, max_letters=max_letters)
-        self._url = url
+        self._source = journal
 
     @cached_property
     def _journal(self) -> Journal:
         from palm.journal.urls import open_journal  # most clients never have a dead letter
 
-        return open_journal(self._url)
+        return open_journal(self._source) if isinstance(self._source, str) else self._source
 
     @property
     def location(self) -> str:

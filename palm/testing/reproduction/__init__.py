@@ -1,0 +1,4 @@
+"""Runs a message that has failed in production again, in the simulator.
+
+`incidents` reads it, `isolation` starts a process in which `simulated_run` runs it, and `verdicts` compares the errors.
+"""

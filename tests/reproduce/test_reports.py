@@ -1,0 +1,51 @@
+"""Errors are the same only if nothing but incidental details differ, and a written test holds its message as data."""
+
+import ast
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from palm.cli.reproduce.written_test import source_of_test
+from palm.testing.reproduction.values import CRASH, Failure, Message, Project
+from palm.testing.reproduction.verdicts import difference
+
+TEXT = st.text() | st.text("'\"\\\n\r\0{}#)")
+
+
+def failure(text="'PT'", kind="KeyError", function="shop.tax", file="/srv/shop.py", line=7, code="RATES[country]"):
+    return Failure(
+        kind, text, function, f'Traceback:\n  File "{file}", line {line}, in tax\n    {code}\n{kind}: {text}'
+    )
+
+
+@pytest.mark.parametrize(
+    ("original", "found", "expected"),
+    [
+        (failure(), failure(file="/home/shop.py", line=9), ""),
+        (failure("<Order at 0x7f01>"), failure("<Order at 0x7f02>"), ""),
+        (failure("at 2025-01-01 10:00:00.1"), failure("at 2025-01-01 10:00:01.2"), ""),
+        (failure("slow (/srv/shop.py, line 3)"), failure("slow (/home/shop.py, line 4)"), ""),
+        (failure("at 2025-01-01 10:00:00"), failure("at 2025-01-02 10:00:00"), "message"),
+        (failure("status 500"), failure("status 404"), "message"),
+        (failure(), failure(code="NAMES[country]"), "line"),
+        (failure(), failure(function="shop.ship"), "stage"),
+        (failure(), failure(kind=CRASH), "type"),
+        (Failure(CRASH, "died"), failure(kind=CRASH), ""),
+        (Failure(CRASH, "died", "shop.scan"), failure(kind=CRASH), "stage"),
+    ],
+)
+def test_difference_is_named(original, found, expected):
+    assert difference(original, found) == expected
+
+
+@given(st.binary() | TEXT.map(str.encode), TEXT, st.dictionaries(TEXT, TEXT, max_size=2))
+def test_any_message_stays_data(payload, id, headers):
+    fields = {"route": ["shop.tax"], "payloads": [payload], "id": id, "headers": headers}
+    message = Message(at=datetime(2025, 1, 1, tzinfo=UTC), **fields)
+    source = source_of_test(Project(["shop.py"], ".", None, None), message, Path("test_it.py"), ())
+    [statement] = ast.parse(source).body[-1].body
+    written = {keyword.arg: keyword.value for keyword in statement.value.keywords}
+    assert {name: ast.literal_eval(written[name]) for name in fields} == fields
