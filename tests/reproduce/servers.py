@@ -69,6 +69,8 @@ class Billing(palm.RegisteredServer):
     def misbehave(self, how: str) -> None:
         if IS_IN_CLUSTER:
             raise ValueError("in production")
+        while how == "spin":
+            pass
         if how == "exit":
             os._exit(1)
         with suppress(Exception):

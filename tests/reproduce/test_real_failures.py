@@ -110,7 +110,7 @@ def execute(path, script=""):
 def test_third_stage_starts_with_its_own_input():
     fail(PIPELINE, "PT", "order-7")
     assert "palm reproduce --task order-7" in run(command("tasks", "show", "order-7"))
-    output = reproduce("--task order-7 servers --pdb --write-test test_it.py", input="p order\nc\n")
+    output = reproduce("--task order-7 servers:Billing --pdb --write-test test_it.py", input="p order\nc\n")
     assert "{'country': 'PT', 'label': 'bought'}" in output and "orders.label" not in output
     assert "starts billing.tax" in output and "Traceback" in output and "holds the payload" in output
     assert "the same error: KeyError in billing.tax: 'PT'" in output
@@ -158,6 +158,8 @@ def test_django_task_needs_its_row(production, tmp_path, database, request):
     worker.interrupt()
     worker.wait()
 
+    if database == "postgresql":  # PostgreSQL's own role for reading
+        journal += f"{'&' if '?' in journal else '?'}options=-crole%3Dpg_read_all_data"
     arguments = f"--task {id} shop.colours --settings shop.settings --journal {journal}"
     output = reproduce(arguments, ANOTHER_ERROR)
     assert "DoesNotExist" in output and "table shop_order" in output and "palm_tasks" not in output
@@ -244,6 +246,7 @@ def test_journal_of_an_earlier_release_is_not_upgraded(production, released, tmp
     assert execute("old.db") == before
 
 
+@pytest.mark.short
 def test_wrong_requests_name_their_cause():
     with palm.Client() as client:
         client.enqueue("orders.place", "ES", id="later", delay=3600)
@@ -257,3 +260,11 @@ def test_wrong_requests_name_their_cause():
     }.items():
         assert cause in reproduce(f"{arguments} servers.py", NO_VERDICT)
     assert not Path("missing.db").exists()
+
+
+@pytest.mark.long
+def test_busy_loop_ends_with_its_stack():
+    fail("billing.misbehave", "spin", "spin")
+    Path("limit.py").write_text("import __main__\ndef lower(sim): __main__.MAX_CPU_S = 3")
+    output = reproduce("--task spin servers --setup limit:lower", ANOTHER_ERROR)
+    assert "a hang in billing.misbehave" in output and " in misbehave\n" in output

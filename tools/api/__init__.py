@@ -68,7 +68,7 @@ TOPICS = {
     "testing": Topic(
         "Simulation API",
         "testing",
-        "explore WeakTestWarning Simulation simulate Harness Link Rollout WebServer",
+        "explore WeakTestWarning Simulation simulate Harness Link Rollout WebServer reproduce",
         module="palm.testing",
     ),
     "property-tests": Topic(

@@ -41,6 +41,7 @@ RULES = {
     "journal": "journal.md",
     "secure": "processes.md#secure-mode",
     "check": "check.md",
+    "reproduce": "reproduce.md",
     "simulate": "scenarios.md#running-a-scenario",
     "scenario": "scenarios.md",
 }

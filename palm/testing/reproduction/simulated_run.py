@@ -16,7 +16,7 @@ from palm.payloads.declared import StringForm
 from palm.server.servers import RegisteredServer
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.explain import cite, describe, location
-from palm.sim.timeline.model import AWAIT, RETURN, SEND, START, STORE_NOT_READY, Step
+from palm.sim.timeline.model import AWAIT, CALL, RETURN, SEND, START, STORE_NOT_READY, Step
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.effects import Effect, Phase
@@ -176,9 +176,11 @@ def _data_read_by(step: Step) -> list[str]:
     """Name the tables or the service on whose data a step's outcome depends. That of a write does too."""
     if step.kind in (START, RETURN):
         return []
+    if step.kind == CALL:
+        return [step.description]
     if step.statements:
         targets = [*targets_of(step), *targets_of(replace(step, writes=False))]
         return [f"{step.kind} table {target.name}" for target in targets]
     if step.kind in ("sqlite", "postgres"):  # connecting or committing
         return []
-    return [f"{step.kind} {target.name}" for target in targets_of(step)] or [f"{step.kind} {step.description}"]
+    return [f"{step.kind} {target.name}" for target in targets_of(step)] or [step.kind]
