@@ -55,11 +55,9 @@ class Redaction:
         fields = []
         for name, text in fact.fields:
             value = parse(text)
-            shown = self._value(value, is_secret=bool(_SECRET_NAME.search(name)))
+            shown = self.value(value, is_secret=bool(_SECRET_NAME.search(name)))
             column, *path = name.split(".")  # the keys of a JSON column are data too
-            name = ".".join(
-                [column, *(key if re.fullmatch(r"[a-z_]{1,24}", key) else self._value(key) for key in path)]
-            )
+            name = ".".join([column, *(key if re.fullmatch(r"[a-z_]{1,24}", key) else self.value(key) for key in path)])
             fields.append((name, text if shown is value else shown))
         return fact._replace(fields=tuple(fields))
 
@@ -79,23 +77,23 @@ class Redaction:
             step.description = "; ".join(f"{sql} {values}" if values else sql for sql, values in step.statements)
         else:
             operation, _, rest = step.description.partition(" ")
-            step.description = f"{step.kind} {operation} {self._value(rest.partition(' ')[0])}".strip()
+            step.description = f"{step.kind} {operation} {self.value(rest.partition(' ')[0])}".strip()
         known = _PLAIN_OUTCOME.match(step.outcome)
         step.outcome = known[0].strip() if known and step.statements else ""
         step.waited_for = [holder.partition(", whose")[0] for holder in step.waited_for]
 
     def _sql(self, sql: str) -> str:
-        sql = _LITERAL.sub(lambda match: f"'{self._value(match[1])}'", " ".join(sql.split()))
-        return re.sub(r"(?<![\w$?])\d+\b", lambda match: str(self._value(match[0])), sql)
+        sql = _LITERAL.sub(lambda match: f"'{self.value(match[1])}'", " ".join(sql.split()))
+        return re.sub(r"(?<![\w$?])\d+\b", lambda match: str(self.value(match[0])), sql)
 
     def _parameters(self, values: Any) -> Any:
         if isinstance(values, Mapping):
             return {name: self._parameters(value) for name, value in values.items()}
         if isinstance(values, Sequence) and not isinstance(values, str | bytes):
             return [self._parameters(value) for value in values]
-        return self._value(values)
+        return self.value(values)
 
-    def _value(self, value: Any, *, is_secret: bool = False) -> Any:
+    def value(self, value: Any, *, is_secret: bool = False) -> Any:
         """Return the value itself if it may be shown, and otherwise its placeholder."""
         text = str(value)
         if (

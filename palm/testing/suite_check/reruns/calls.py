@@ -50,12 +50,12 @@ def writes_of(call: Execution) -> list[Step]:
 def kill_steps(call: Execution) -> list[Step]:
     """Return the steps that make a write durable."""
     writes, steps = set(writes_of(call)), []
-    open_databases: set[str] = set()
-    for step in call.effects:
-        if step in writes and step.is_uncommitted:
-            open_databases.add(step.kind)
-        elif step in writes or (step.kind in open_databases and step.writes and not step.is_uncommitted):
-            steps.append(step)
+    uncommitted: list[Step] = []
+    for step in (step for step in call.effects if step.writes):
+        if step in writes:
+            (uncommitted if step.is_uncommitted else steps).append(step)
+        elif not step.is_uncommitted and any(write.is_journal or not step.is_journal for write in uncommitted):
+            steps.append(step)  # a commit, and not one that ends PALM's reads on its own connection
     return _new_lines_first(steps)
 
 

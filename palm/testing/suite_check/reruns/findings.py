@@ -111,7 +111,7 @@ def _redacted(fact: Fact, redaction: Redaction) -> Fact:
     if fact.kind in ("table", TASK):
         return redaction.fact(fact)
     place = fact.place.rpartition("/")[2] if fact.kind == "file" else fact.place
-    place = _PART_OF_PLACE.sub(lambda part: part[1] or ".".join(map(redaction._value, part[0].split("."))), place)
+    place = _PART_OF_PLACE.sub(lambda part: part[1] or ".".join(map(redaction.value, part[0].split("."))), place)
     return redaction.fact(fact._replace(place=place))
 
 
