@@ -15,12 +15,9 @@ def sqlite_statement(edit: RowEdit) -> tuple[str, list[Any]]:
 
 def postgres_statements(edit: RowEdit) -> Iterator[str]:
     yield _statement(edit, postgres_literal)
-    for column, value in edit.values.items():
-        if edit.verb == "INSERT" and type(value) is int and value > 0:
-            # The sequences were copied before the row got its key. Without a sequence, this does nothing.
-            names = map(postgres_literal, (edit.quoted_table, column.strip('"')))
-            sequence = f"pg_get_serial_sequence({', '.join(names)})"
-            yield f"SELECT setval({sequence}, greatest({value}, nextval({sequence}) - 1))"
+    if edit.verb == "INSERT":
+        # The sequences were copied before the row got its key, which may have come from any of them.
+        yield "SELECT nextval(seqrelid) FROM pg_sequence"
 
 
 def postgres_literal(value: Any) -> str:
