@@ -15,6 +15,8 @@ from palm.core.message import Header
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.sim.user_code.user_files import is_library, is_user_file
 
+_IMPORTLIB = vars(sys.modules["_frozen_importlib"])
+"""The globals of the import system's frames. Comparing them first saves reading `f_code`, which calls audit hooks."""
 _JOURNAL_MODULES = ("palm.tasks.", "palm.journal.pool", "palm.django.journal")
 _CALLERS_OF_USERS_SQL = ("palm.connectors.", "palm.runtime.", "palm.sim.kernel")
 
@@ -160,7 +162,7 @@ def is_importing() -> bool:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         # pytest's loader, which imports every package that has a plugin, does not call the first of these.
-        if frame.f_code.co_name in ("_call_with_frames_removed", "_load_unlocked"):
+        if frame.f_globals is _IMPORTLIB and frame.f_code.co_name in ("_call_with_frames_removed", "_load_unlocked"):
             return True
         if frame.f_globals.get("__name__") == "palm.sim.cluster":
             break  # the caller of a constructor, which may itself be a module that is being imported

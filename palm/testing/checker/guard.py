@@ -74,7 +74,7 @@ class Guard:
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self.refuse("start a process")
-        sys.addaudithook(self._on_event)
+        audit_events.listen(self._on_event)
 
     def patch_drivers(self) -> None:
         """Redirect or refuse the libraries that have no audit events, each as soon as it is imported."""
@@ -123,8 +123,6 @@ class Guard:
             self._is_setting_up = False
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in audit_events.EVENTS:
-            return
         if event in audit_events.NETWORK_EVENTS:
             address = arguments[audit_events.NETWORK_EVENTS[event]]
             if event == "socket.connect" and self._is_setting_up and address in served_addresses:

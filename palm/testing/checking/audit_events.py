@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import re
+import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +40,12 @@ _FILE_EVENTS: dict[str, tuple[tuple[int, int | None], ...]] = {
 EVENTS = frozenset({*NETWORK_EVENTS, *_PROCESS_EVENTS, *_FILE_EVENTS, "sqlite3.connect"})
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _HARMLESS_PATH = re.compile(r"/dev/(null|tty|stdout|stderr)$|.*/__pycache__(/|$)")
+
+
+def listen(on_event: Callable[[str, tuple[Any, ...]], None]) -> None:
+    """Pass the `EVENTS` to `on_event`, for the rest of the process."""
+    # Even `id` raises an event, and Python takes much longer to call a hook that is a method than a plain function.
+    sys.addaudithook(lambda event, arguments: on_event(event, arguments) if event in EVENTS else None)
 
 
 def affects_other_process(event: str, arguments: tuple[Any, ...]) -> bool:

@@ -109,6 +109,8 @@ class Scheduler:
         self._recorder.is_on = False
 
     def begin_test(self, name: str) -> None:
+        if not self._test:
+            self._warm_up()
         self._test, self._previous = name, None
         self._last_seats = LastSeats()
 
@@ -129,8 +131,12 @@ class Scheduler:
             for replay in pending:
                 for child in replay.children:
                     child.close()
-        if pending and len(sys.modules) - self._warm_module_count >= MIN_NEW_MODULES:
-            # Here, because few mocks are in place. If those of a session break it, the replays are only slower.
+        if pending:
+            self._warm_up()
+
+    def _warm_up(self) -> None:
+        if len(sys.modules) - self._warm_module_count >= MIN_NEW_MODULES:
+            # Between tests, few mocks are in place. If those of a session break it, the replays are only slower.
             with suppress(Exception):
                 simulation.warm_up()
             self._warm_module_count = len(sys.modules)

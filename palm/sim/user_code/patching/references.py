@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache, partial
 from itertools import compress
 from types import CellType, FunctionType, MemberDescriptorType, ModuleType
@@ -67,14 +68,33 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
 _unfreeze_once = cache(gc.unfreeze)  # `gc.freeze` hides objects from a search of the heap
 
 
+_Heap = tuple[list[Any], list[type]]
+_listed_heaps: list[_Heap] = []
+
+
 def instances_of(*bases: type) -> list[Any]:
     """Search the whole heap for the instances of some classes, which takes some tens of milliseconds."""
-    _unfreeze_once()
     kinds = list(bases)
     for base in kinds:
         kinds += type.__subclasses__(base)
+    objects, types = _listed_heaps[-1] if _listed_heaps else _list_heap()
+    return list(compress(objects, map(set(kinds).__contains__, types)))
+
+
+@contextmanager
+def heap_listed_once() -> Iterator[None]:
+    """Make the block's calls of `instances_of` share one listing. They miss the objects that the block creates."""
+    _listed_heaps.append(_list_heap())
+    try:
+        yield
+    finally:
+        _listed_heaps.pop()
+
+
+def _list_heap() -> _Heap:
+    _unfreeze_once()
     objects = gc.get_objects()
-    return list(compress(objects, map(set(kinds).__contains__, map(type, objects))))
+    return objects, list(map(type, objects))
 
 
 def _is_plain_object(kind: type) -> bool:

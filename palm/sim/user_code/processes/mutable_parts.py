@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import chain
 from operator import is_
-from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import BuiltinFunctionType, CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 from palm.sim.libraries.orm_models import belongs_to_orm
@@ -31,12 +31,13 @@ Contents = tuple[Any, ...]
 _OPAQUE_PACKAGES = TOOLS | {"palm", "unittest", "logging", "concurrent", "enum", "pathlib", "re", "io", "_io"}
 """The packages whose objects are immutable, belong to the test, or stand for something outside the process."""
 _OPAQUE_CLASSES = (type, ModuleType, threading.Thread, _thread._local)
-_ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
+ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
+_HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE
 _WITHOUT_ATTRIBUTES = frozenset({dict, list, set, tuple, frozenset, CellType})
 """The most common objects, for which a search should not raise and catch an AttributeError."""
 
 
-@dataclass(frozen=True, eq=False, slots=True)
+@dataclass(eq=False, slots=True)  # a frozen one takes four times as long to create
 class Part:
     """A container, variable or namespace whose contents can be read as a flat tuple and written back.
 
@@ -144,7 +145,7 @@ def is_opaque(value: object) -> bool:
 @lru_cache(maxsize=4096)
 def _is_opaque_class(kind: type) -> bool:
     return (
-        kind in _ATOMS
+        kind in ATOMS
         or issubclass(kind, _OPAQUE_CLASSES)
         or package_of(kind) == "typing"
         or any(package_of(base) in _OPAQUE_PACKAGES for base in kind.__mro__)
@@ -154,7 +155,7 @@ def _is_opaque_class(kind: type) -> bool:
 def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
     """Return the mutable parts of one object, and the objects that it refers to, except for numbers and strings."""
     kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
-    parts = list(_own_parts(value))
+    parts = [] if kind is FunctionType else list(_own_parts(value))
     referents = [item for part in parts for item in part.read()]
     if issubclass(kind, tuple | frozenset):
         referents += value
@@ -175,7 +176,23 @@ def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
             attributes = object.__getattribute__(value, "__dict__")
             if attributes or kind is not FunctionType:
                 referents.append(attributes)
-    return parts, [referent for referent in referents if type(referent) not in _ATOMS]
+    return parts, [referent for referent in referents if type(referent) not in ATOMS]
+
+
+def referents_of(kind: type, values: list[Any]) -> list[Any]:
+    """Return what `parts_of` leads to from many objects of one class, several times as fast."""
+    if _is_transparent(kind):
+        return gc.get_referents(*values)
+    return [referent for value in values for referent in parts_of(value)[1]]
+
+
+@lru_cache(maxsize=4096)
+def _is_transparent(kind: type) -> bool:
+    """Whether the garbage collector sees only an object's class, attributes and items, and no state of C code."""
+    others = set(kind.__mro__) - _WITHOUT_ATTRIBUTES - {object, MethodType}
+    return all(
+        base.__flags__ & _HEAP_TYPE and type(vars(base).get("__new__")) is not BuiltinFunctionType for base in others
+    )
 
 
 def _own_parts(value: Any) -> Iterator[Part]:
@@ -257,5 +274,5 @@ def library_globals() -> Container[int]:
         names = vars(module) if issubclass(type(module), ModuleType) else {}
         file = names.get("__file__") or "<none>"
         if not is_user_file(file) and not is_separated(file):
-            _library_globals.update((id(value), value) for value in list(names.values()) if type(value) not in _ATOMS)
+            _library_globals.update((id(value), value) for value in list(names.values()) if type(value) not in ATOMS)
     return _library_globals

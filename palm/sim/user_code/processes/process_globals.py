@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import sys
 from abc import ABCMeta
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import compress, count
+from itertools import compress, count, filterfalse
 from operator import is_not
 from random import Random
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.libraries.orm_models import belongs_to_orm, is_migration_step, is_model, is_peewee_database
@@ -27,9 +28,11 @@ from palm.sim.libraries.sqlalchemy.orm import (
     without_empty_registry,
 )
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
+from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.processes.change_detector import ChangeDetector
 from palm.sim.user_code.processes.forking import Copies, caches_among, is_application, may_need_copies
 from palm.sim.user_code.processes.mutable_parts import (
+    ATOMS,
     Contents,
     Part,
     is_opaque,
@@ -38,6 +41,7 @@ from palm.sim.user_code.processes.mutable_parts import (
     merged,
     namespace,
     parts_of,
+    referents_of,
 )
 from palm.sim.user_code.user_files import has_users_class, package_of
 
@@ -69,6 +73,8 @@ class ProcessGlobals:
         shares_models: bool = False,
     ) -> None:
         self.serves_web = serves_web
+        self.is_test_idle = False
+        """Whether none of the user's code runs outside the processes any more, except for imports."""
         self._separates_models = serves_web and not shares_models
         self.parts: list[Part] = []
         self.sharings: list[tuple[ModuleType | type, Sharing]] = []
@@ -106,16 +112,18 @@ class ProcessGlobals:
         sharings = [(holder, self._sharing(holder)) for holder in holders]
         self.sharings += sharings
         # A model class of an ORM is tied to registries in its library, which all processes share.
-        self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind) and kind not in models])
-        self._share([value for kind in models for value in vars(kind).values() if belongs_to_orm(value)])
+        self._share_in_bulk([dict(vars(kind)) for kind in classes if not _is_plain_class(kind) and kind not in models])
+        self._share_in_bulk([value for kind in models for value in vars(kind).values() if belongs_to_orm(value)])
         kept = [value for holder, sharing in sharings for value in _values_of(holder, sharing.kept)]
         shared = [value for holder, sharing in sharings for value in _values_of(holder, sharing.shared)]
         registries = list(filter(is_empty_registry, shared))  # each process fills its own, even if the test names it
         self._share(list(map(without_empty_registry, kept)))
         shared_parts = self._share(list(map(without_empty_registry, shared)))
-        resettable = [namespace(holder, sharing.kept, is_model=holder in models) for holder, sharing in sharings]
-        resettable = shared_parts + resettable
         private = [namespace(holder, sharing.shared, is_model=holder in models) for holder, sharing in sharings]
+        resettable = shared_parts + [
+            namespace(holder, sharing.kept, is_model=holder in models) if sharing.shared or sharing.kept else part
+            for (holder, sharing), part in zip(sharings, private, strict=True)
+        ]
         values = [value for part in private for value in part.read()]
         private += self._search([*values, *objects, *self._engines[known_engines:], *registries])
         self.parts += private
@@ -150,7 +158,7 @@ class ProcessGlobals:
     def switch_to(self, process: object) -> None:
         """Save the state of the process that ran last, and restore that of `process`."""
         if process not in self._saved:
-            process = None
+            process = self._current if self.is_test_idle else None
         if process is self._current:
             return
         self._save()
@@ -158,7 +166,7 @@ class ProcessGlobals:
 
     def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
         """Run an import, which happens only once, and apply its changes to all processes and later runs."""
-        with self.outside_processes():
+        with self.outside_processes(), patched(self, "is_test_idle", False):
             with self.changing_all() as added:
                 load()
                 finish_mappings(self._plain_classes)
@@ -249,7 +257,8 @@ class ProcessGlobals:
 
     def _save(self) -> list[Contents]:
         saved = self._saved[self._current]
-        self._changes.update(saved)
+        if self._current is not None or not self.is_test_idle:
+            self._changes.update(saved)
         return saved
 
     def _is_new(self, value: object) -> bool:
@@ -257,6 +266,28 @@ class ProcessGlobals:
 
     def _is_skipped(self, value: object) -> bool:
         return self.serves_web and (is_application(value) or is_migration_step(value))
+
+    def _share_in_bulk(self, level: list[Any]) -> None:
+        """Do as `_share` does, but find no parts. The models of an ORM lead to a hundred thousand objects."""
+        skipped, engine = library_globals(), engine_class()
+        while level:
+            by_class: defaultdict[type, list[Any]] = defaultdict(list)
+            for value in level:
+                by_class[type(value)].append(value)
+            level = []
+            for kind, values in by_class.items():
+                if kind in ATOMS:
+                    continue
+                if kind is FunctionType:  # for all other values, the class decides whether they are skipped
+                    values = list(filterfalse(self._is_skipped, dict.fromkeys(values)))
+                elif kind is engine or is_peewee_database(values[0]) or self._is_skipped(values[0]):
+                    self._share(values)
+                    continue
+                new = {key: value for value in values if (key := id(value)) not in self._seen and key not in skipped}
+                self._seen |= new
+                self._shared.update(new)
+                if new and not is_opaque(values[0]):
+                    level += referents_of(kind, list(new.values()))
 
     def _share(self, values: list[Any]) -> list[Part]:
         """Mark all that the values refer to as shared, except for connection pools. Return the parts found."""
@@ -309,7 +340,7 @@ class ProcessGlobals:
 
 
 def _values_of(holder: ModuleType | type, names: Collection[str]) -> list[Any]:
-    return list(compress(vars(holder).values(), map(names.__contains__, vars(holder))))
+    return list(compress(vars(holder).values(), map(names.__contains__, vars(holder)))) if names else []
 
 
 def _classes_of(module: ModuleType) -> list[type]:

@@ -88,6 +88,8 @@ class ApplicationState(ProcessGlobals):
 
     def pass_on_changes(self) -> None:
         """Apply the test's changes to the web processes, such as an override or a patch made since their start."""
+        if self.is_test_idle:
+            return
         with self._modules.outside_processes(), self.outside_processes():
             latest = {state: state._save() for state in (self._modules, self)}
             for (state, process), inherited in self._inherited.items():

@@ -106,6 +106,9 @@ class RealIO:
         self._events_left = 0
         self._update_profiler()
 
+    def stop_comparing_files(self) -> None:
+        self._compares_versions = False
+
     def on_switch(self, environment: Environment | None) -> None:
         """Check the descriptors when the simulator enters or leaves a server's code."""
         process: Any = environment and environment.process

@@ -75,7 +75,7 @@ class Parent:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGALRM, signal.SIGCHLD):
             signal.signal(number, signal.SIG_DFL)
         # At once, because a library's handler for forks may have started a thread that sends its telemetry.
-        sys.addaudithook(self._on_event)
+        audit_events.listen(self._on_event)
         _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")  # it has no audit event
 
     def confined(self, folder: str, work: Callable[[], object]) -> object:
@@ -109,7 +109,7 @@ class Parent:
             self._incoming.recv()
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in audit_events.EVENTS or _is_simulators_postgres(sys._getframe(1)):
+        if _is_simulators_postgres(sys._getframe(1)):
             return
         if event in audit_events.NETWORK_EVENTS:
             self._refuse("use a real socket")

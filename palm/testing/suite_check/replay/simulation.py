@@ -23,9 +23,11 @@ from palm.sim.libraries.django import caches as django_caches
 from palm.sim.libraries.sqlite import RecordedConnection
 from palm.sim.services.postgres.server import PostgresServer, borrow_server
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.concurrency.library_locks import simulated_library_locks
 from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
 from palm.sim.user_code.filesystem import sqlite as simulated_sqlite
-from palm.sim.user_code.patching.references import instances_of, related_modules
+from palm.sim.user_code.patching.references import heap_listed_once, instances_of, related_modules
+from palm.sim.user_code.processes.mutable_parts import library_globals
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.testing.explorer.exploration import GC_THRESHOLDS
@@ -48,8 +50,9 @@ from palm.testing.suite_check.sends.findings import SendRules
 
 def warm_up() -> None:
     """Fill the simulator's caches of the loaded modules, which takes seconds, so that each child need not."""
-    with Simulation():
-        import_module("palm.testing.web.transport")
+    import_module("palm.testing.web.transport")
+    with heap_listed_once(), simulated_library_locks(), Simulation():
+        library_globals()
 
 
 def check(
@@ -72,13 +75,14 @@ def check(
         borrow_server(postgres)
     gc.set_threshold(*GC_THRESHOLDS)
     django_caches.are_inherited = True  # a session may be there
-    files = _SqliteFiles(database, Path(parent.folder), drivers)
-    sim = Simulation().__enter__()
-    separate_thread_locals()  # those that fixtures have made since the warm-up, as for a `scoped_session`
-    stand_ins = StandIns("" if postgres is None else postgres.url)
-    probes = Probes(sim.timeline)
-    state = _Globals()
-    gc.freeze()  # after the searches of the heap; a collection would copy all of the parent's memory
+    gc.disable()  # nearly all that the set-up creates stays
+    with heap_listed_once():
+        files = _SqliteFiles(database, Path(parent.folder), drivers)
+        sim = Simulation().__enter__()
+        separate_thread_locals()  # those that fixtures have made since the warm-up, as for a `scoped_session`
+        stand_ins = StandIns("" if postgres is None else postgres.url)
+        probes = Probes(sim.timeline)
+        state = _Globals()
     state.watch(module for module in related_modules(()) if not is_test_module(module))
     sandbox.use_globals(state)
     database.open(sim)
@@ -89,10 +93,15 @@ def check(
         files.reset()
         state.restore_fake_servers()
         parent.begin_run()
+        # The first run has seen all changes of the set-up. Looking for more would double the cost of switching.
+        state.is_test_idle = sim.web_state.is_test_idle = bool(runs.serial_runs)
 
     start_s = math.floor(parent.forked_at_s) + 1  # after the times in all of the test's rows and tokens
     runs = Runs(sim, requests, database, stand_ins, probes, start_s, on_new_run)
     sim.real_io.stop_following_calls()
+    sim.real_io.stop_comparing_files()
+    gc.freeze()  # a collection would copy all of the parent's memory
+    gc.enable()
     judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
     if (delivery := requests[0].delivery) is not None:
         return check_call(judge, runs, requests[0], is_redelivered=delivery.is_redelivered)
