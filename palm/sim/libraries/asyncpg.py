@@ -20,6 +20,7 @@ PRIVATE_NAMES = {
     "asyncpg.prepared_stmt:PreparedStatement._connection": "the database is copied through it",
     "asyncpg.prepared_stmt:PreparedStatement._query": "`get_query` raises once the connection is released",
     **{f"asyncpg:Pool.{name}": "a new pool needs the same callback" for name in ("_init", "_setup")},
+    **{f"asyncpg:Pool.{name}": "older versions have no method for it" for name in ("_closed", "_closing", "_maxsize")},
 }
 
 
@@ -66,5 +67,5 @@ def connection_opener(url: str, old: Any) -> Opener | None:
 
 
 def pool_opener(url: str, old: Any) -> Opener | None:
-    options = {"min_size": 0, "max_size": old.get_max_size(), "init": old._init, "setup": old._setup}
-    return None if old.is_closing() else partial(sys.modules["asyncpg"].create_pool, url, **options)
+    options = {"min_size": 0, "max_size": old._maxsize, "init": old._init, "setup": old._setup}
+    return None if old._closed or old._closing else partial(sys.modules["asyncpg"].create_pool, url, **options)

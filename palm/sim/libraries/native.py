@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any, NamedTuple, NoReturn
 
@@ -69,9 +69,28 @@ WRITERS = {
 """The functions that create a file without an audit event, with the position and name of the path's parameter."""
 
 
-def refuse_clients(refuse: Callable[[str], NoReturn], set_attribute: SetAttribute, module: Any) -> None:
-    """Make a module's `in_checks` call `refuse` with their name."""
-    for path in CLIENTS[module.__name__].in_checks.split():
+_DUCKDB_METHODS = ("append", "checkpoint", "commit", "cursor", "execute", "executemany", "query", "sql", "table")
+_DUCKDB_WRITERS = ("create", "insert", "insert_into", "to_csv", "to_parquet", "write_csv", "write_parquet")
+IN_FORKS = {
+    "duckdb": [
+        *(f"{owner}{name}" for owner in ("", "DuckDBPyConnection.") for name in _DUCKDB_METHODS),
+        *(f"DuckDBPyRelation.{name}" for name in _DUCKDB_WRITERS),
+    ]
+}
+"""Further functions to refuse in a fork of the tests, which inherits their open databases and their real folder."""
+WRITERS_IN_FORKS = {
+    "polars": {f"DataFrame.write_{kind}": (1, "file") for kind in ("avro", "csv", "ipc", "json", "ndjson", "parquet")},
+    "pyarrow": {"output_stream": (0, "source")},
+    "pyarrow.orc": {"ORCWriter.__init__": (1, "where")},
+}
+"""Further writers whose files a fork restores. `palm check` can only refuse a path, and has always allowed these."""
+
+
+def refuse_clients(
+    refuse: Callable[[str], NoReturn], set_attribute: SetAttribute, module: Any, others: Sequence[str] = ()
+) -> None:
+    """Make a module's `in_checks`, and `others` of its functions, call `refuse` with their name."""
+    for path in (*CLIENTS[module.__name__].in_checks.split(), *others):
         holder, name = holder_of(module, path)
 
         def refused(*args: object, _path: str = path, **options: object) -> NoReturn:
@@ -95,6 +114,7 @@ def watch_writers(on_write: Callable[[str, bool], None], set_attribute: SetAttri
 
         return write
 
-    for path, (position, parameter) in WRITERS[module.__name__].items():
+    for path, (position, parameter) in (WRITERS | WRITERS_IN_FORKS)[module.__name__].items():
         holder, name = holder_of(module, path)
-        set_attribute(holder, name, watched(getattr(holder, name), position, parameter))
+        if hasattr(holder, name):
+            set_attribute(holder, name, watched(getattr(holder, name), position, parameter))

@@ -68,3 +68,14 @@ def combined(factory: Any, hooked: type) -> Any:
     if not isinstance(factory, type) or issubclass(factory, hooked):
         return factory
     return hooked if issubclass(hooked, factory) else type(factory.__name__, (factory, hooked), {})
+
+
+def describe_failed_hook(module: str, error: Exception) -> str:
+    """Name the library, its version and the error."""
+    package = module.partition(".")[0]
+    version = getattr(sys.modules.get(package), "__dict__", {}).get("__version__")  # Flask's attribute would warn
+    if version is None:
+        from importlib import metadata  # importing it takes long
+
+        version = next(map(metadata.version, metadata.packages_distributions().get(package, ())), "(unknown version)")
+    return f"the hook for {module} could not be installed in {package} {version} ({type(error).__name__}: {error})"

@@ -41,8 +41,8 @@ class Report:
 
     def __init__(self, results: Sequence[Result], accepted_ids: Collection[str], *, checks_all: bool = False) -> None:
         self._checks_all = checks_all
-        self.notes: list[str] = []
-        results = _with_distinct_names(results)
+        self.notes = sorted({f"note: {result.reason}" for result in results if result.is_note})
+        results = _with_distinct_names([result for result in results if not result.is_note])
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
         found = [(finding, result) for result in self._results for finding in _distinct_findings(result)]
@@ -64,7 +64,8 @@ class Report:
     @property
     def has_failed(self) -> bool:
         # A check that covered nothing must not pass in CI.
-        return bool(self._errors) or not self._checked
+        is_excused = any(result.is_skipped for result in self._results)
+        return bool(self._errors) or not (self._checked or is_excused)
 
     def lines(self, command_for: Callable[[str], str], *, shows_steps: bool) -> list[str]:
         """Return the report. `command_for` returns the command that runs and checks one test."""
@@ -132,6 +133,8 @@ class Report:
         for reason, count in sorted(left_out.items()):
             yield f"left out: {counted(count, 'simulator test')} {reason}"
         singles = [result for result in self._results if len(result.endpoints) == 1]
+        if refreshing := {result.endpoints[0] for result in singles if result.is_repeated_refresh}:
+            yield f"note: requests that only refresh a session shared an earlier replay in {_listed(refreshing)}."
         undone = {result.endpoints[0] for result in singles if result.is_rolled_back}.difference(self._by_endpoint)
         if undone:
             yield f"note: all writes were rolled back in {_listed(undone)}."

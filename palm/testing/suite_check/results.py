@@ -17,6 +17,10 @@ class ReplayDiffers(NotChecked):
     """The replay did not do what the test's own request did, so other replays would prove nothing."""
 
 
+class Skipped(NotChecked):
+    """A replay would change real data. This does not fail the command, even if nothing else is checked."""
+
+
 class RolledBack(NotChecked):
     """A request needs no check, because none of its writes is kept."""
 
@@ -80,6 +84,9 @@ class Result(Struct):
         gaps: What a limit has left out of a check that otherwise ran.
         views: The view of each request, or "" if that is unknown.
         is_rolled_back: Whether the request turned out to keep none of its writes.
+        is_skipped: Whether `reason` is that of a `Skipped`.
+        is_repeated_refresh: Whether the replay was left out, because another has covered its session's refresh.
+        is_note: Whether `reason` is a note about the whole run, and there are no endpoints.
         is_function: Whether this is the result for a server's function or a task.
         is_only_overlapped: Whether the function was not killed, because nothing would deliver its message again.
     """
@@ -97,3 +104,6 @@ class Result(Struct):
     is_only_overlapped: bool = False
     views: list[str] = field(default_factory=list)
     is_rolled_back: bool = False
+    is_skipped: bool = False
+    is_repeated_refresh: bool = False
+    is_note: bool = False

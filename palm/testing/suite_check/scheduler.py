@@ -14,6 +14,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from palm.errors import HarnessError
+from palm.sim.libraries.django import sessions
+from palm.sim.libraries.wrappers import describe_failed_hook
 from palm.sim.services.postgres import server as postgres
 from palm.sim.user_code.patching.imports import when_imported
 from palm.testing.suite_check.child import Child
@@ -22,6 +24,7 @@ from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.direct_calls.hooks import FunctionHooks
 from palm.testing.suite_check.last_seat import LastSeats, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
+from palm.testing.suite_check.recording import refreshes
 from palm.testing.suite_check.recording.clients import Clients
 from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.recorder import Recorder
@@ -29,7 +32,16 @@ from palm.testing.suite_check.recording.requests import Request, Write
 from palm.testing.suite_check.recording.unflushed import Unflushed
 from palm.testing.suite_check.replay import simulation
 from palm.testing.suite_check.replay.confinement import Parent
-from palm.testing.suite_check.results import BUDGET_SPENT, Checked, NotChecked, ReplayDiffers, Result, RolledBack
+from palm.testing.suite_check.replay.hooks import failed_hooks
+from palm.testing.suite_check.results import (
+    BUDGET_SPENT,
+    Checked,
+    NotChecked,
+    ReplayDiffers,
+    Result,
+    RolledBack,
+    Skipped,
+)
 
 MAX_KINDS = 8
 """How many kinds of request are checked for one endpoint."""
@@ -79,21 +91,22 @@ class Scheduler:
 
     def __init__(self, *, checks_all: bool = False) -> None:
         self._checks_all = checks_all
+        self._unchecked: list[Result] = []
         self._recorder = Recorder(self._on_request_begin, self._on_request_end)
         self._recorder.is_on = False
         self._drivers = Drivers(self._recorder)
         self._unflushed = Unflushed(self._recorder)
         hooks = Clients(self._recorder).hooks | self._drivers.hooks | self._unflushed.hooks
-        when_imported(hooks, ignored=(AttributeError,))
+        hooks[sessions.MODULE] = partial(sessions.watch_changes, lambda: refreshes.note_use(self._recorder.current, ""))
+        when_imported(hooks, self._on_failed_hook)
         if checks_all:
-            when_imported(FunctionHooks(self._recorder).hooks, ignored=(AttributeError,))
+            when_imported(FunctionHooks(self._recorder).hooks, self._on_failed_hook)
         self._test = ""
         self._previous: Request | None = None
         self._last_seats = LastSeats()
         self._early_children: dict[Request, Child[Checked]] = {}
         self._early_forks_left: dict[str, int] = {}
         self._pending: list[_Pending] = []
-        self._unchecked: list[Result] = []
         self._noted: set[tuple[str, str]] = set()
         self._failures = Counter[tuple[str, str]]()
         self._endpoints_by_insert: dict[tuple[str, int], set[str]] = {}
@@ -142,6 +155,10 @@ class Scheduler:
             self._warm_module_count = len(sys.modules)
 
     # -- during a test ------------------------------------------------------------------------------------------------
+
+    def _on_failed_hook(self, module: str, error: Exception) -> None:
+        note = f"{describe_failed_hook(module, error)}, so requests or writes may be missing from this report."
+        self._unchecked.append(Result("", [], reason=note, has_written=False, is_note=True))
 
     def _on_request_begin(self, request: Request) -> None:
         if request.problem:
@@ -260,24 +277,31 @@ class Scheduler:
         self._recorder.is_on = False
         last = replace(requests[-1], writes=job.writes, **job.late_fields)
         both = [requests[0], last] if len(requests) == 2 else [last, last]
-        return simulation.check(both, job.database, job.postgres, self._drivers, parent, checks_all=self._checks_all)
+        found = simulation.check(both, job.database, job.postgres, self._drivers, parent, checks_all=self._checks_all)
+        return found._replace(gaps=found.gaps + failed_hooks)
 
     # -- between tests ------------------------------------------------------------------------------------------------
 
     def _run(self, replay: _Pending) -> Result:
         result = self._result_for(replay.requests)
+        refresh = refreshes.replay_key(replay.requests)
         try:
+            if refresh and self._ledger.count_claims(refresh):
+                result.is_repeated_refresh = True
+                return result
             self._update_spent_share()
             if self._spent_share >= 1:
                 raise NotChecked(BUDGET_SPENT)
             result.findings, result.gaps = self._run_children(replay)
+            if refresh:
+                self._ledger.claim(refresh, "checked")
         except RolledBack:
             result.has_written, result.is_rolled_back = False, True
             is_certain = replay.requests[0].is_undone or replay.requests[0].endings == {"ROLLBACK"}
             if not is_certain:  # another request of this kind may keep its writes
                 self._allow_retry(replay)
         except NotChecked as error:
-            result.reason = str(error)
+            result.reason, result.is_skipped = str(error), isinstance(error, Skipped)
             if isinstance(error, ReplayDiffers):
                 self._allow_retry(replay)
         except Exception as error:  # a full disk, or a fixture that forbids sockets, must not end the test run

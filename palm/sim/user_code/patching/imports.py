@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
@@ -22,16 +21,23 @@ Hook = Callable[[Any], None]
 _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b", re.MULTILINE)
 
 
-def when_imported(hooks: Mapping[str, Hook], ignored: tuple[type[Exception], ...] = ()) -> None:
-    """Call each hook with its module, at once if that is loaded, and otherwise right after its import."""
+def when_imported(hooks: Mapping[str, Hook], on_error: Callable[[str, Exception], None] | None = None) -> None:
+    """Call each hook with its module, at once if that is loaded, and otherwise right after its import.
+
+    `on_error` receives the module's name and the error of a hook that fails. Without it, the error is raised.
+    """
     patched: set[ModuleType] = set()
 
     def patch(name: str, load: Callable[[], object]) -> None:
         load()
         if (module := sys.modules.get(name)) is not None and module not in patched:
             patched.add(module)
-            with suppress(*ignored):
+            try:
                 hooks[name](module)
+            except Exception as error:  # another version of the library may differ in any way
+                if on_error is None:
+                    raise
+                on_error(name, error)
 
     # A module's warning belongs to its importer, which the tests' filters may name. `warnings` looks for that importer
     # behind the frames whose file names contain "importlib" and "_bootstrap".

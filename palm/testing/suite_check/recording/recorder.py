@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from palm.sim.user_code.origin import current_origin
 from palm.sim.user_code.unsupported.real_io import RealIO
+from palm.testing.suite_check.recording import refreshes
 from palm.testing.suite_check.recording.requests import Request, write_in
 from palm.testing.suite_check.results import NotChecked
 
@@ -161,6 +162,7 @@ class Recorder:
 
     def _note_statement(self, request: Request, sql: str, database: Hashable) -> Request | None:
         _note_transaction_control(request, sql)
+        refreshes.note_statement(request, sql)
         if (write := write_in(sql)) is None:
             return _awaiting_copy(request, database) if _USES_TABLE.search(sql) else None
         is_first = not request.writes

@@ -65,6 +65,7 @@ class Request:
         endings: Which of `COMMIT`, `RELEASE` and `ROLLBACK` came after its first write.
         clean_savepoints: The savepoints that it has set while it had no write to keep.
         is_undone: Whether it has rolled back to one of those since its last write.
+        session_uses: The statements and call stacks with which it has used a table of sessions or tokens.
         has_lifespan: Whether the test has run the application's lifespan.
         database: A value that identifies the database of the writes.
         postgres_names: The names of the PostgreSQL databases that it has used.
@@ -94,6 +95,7 @@ class Request:
     is_client_known: bool = True
     tests_writes: set[Write] = field(default_factory=set)
     endings: set[str] = field(default_factory=set)
+    session_uses: set[str] = field(default_factory=set)
     clean_savepoints: set[str] = field(default_factory=set)
     is_undone: bool = False
     start: Request | None = None

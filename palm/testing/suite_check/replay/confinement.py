@@ -30,10 +30,11 @@ from typing import Any, NamedTuple, NoReturn
 from greenlet import greenlet
 
 from palm.sim.services import postgres
+from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.sim.user_code.user_files import is_palm_file, raised_at
 from palm.testing.checking import audit_events
-from palm.testing.suite_check.results import NotChecked
+from palm.testing.suite_check.results import NotChecked, Skipped
 
 MAX_CPU_S = 600
 """The CPU time after which the kernel ends a child, in case its parent has been killed and no longer watches it."""
@@ -76,7 +77,7 @@ class Parent:
             signal.signal(number, signal.SIG_DFL)
         # At once, because a library's handler for forks may have started a thread that sends its telemetry.
         audit_events.listen(self._on_event)
-        _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")  # it has no audit event
+        _posixsubprocess.fork_exec = lambda *args: self.refuse("start a process")  # it has no audit event
 
     def confined(self, folder: str, work: Callable[[], object]) -> object:
         """Return the result of `work`, or else a NotChecked."""
@@ -88,8 +89,6 @@ class Parent:
         warnings.simplefilter("ignore")
         # An async test forks inside its event loop, and asyncio allows only one running loop in a thread.
         asyncio._set_running_loop(None)
-        if (pycurl := sys.modules.get("pycurl")) is not None and isinstance(pycurl.Curl, type):
-            vars(pycurl)["Curl"] = lambda: self._refuse("use pycurl, whose sockets cannot be simulated")
         try:
             _unshare_memory()
             # On a stack of its own, the work sees neither the test's context variables nor its local ones.
@@ -112,25 +111,34 @@ class Parent:
         if _is_simulators_postgres(sys._getframe(1)):
             return
         if event in audit_events.NETWORK_EVENTS:
-            self._refuse("use a real socket")
+            self.refuse("use a real socket")
         elif audit_events.affects_other_process(event, arguments):
-            self._refuse("start or signal a process")
-        elif event == "sqlite3.connect" and self._is_outside(path_of(arguments[0], is_uri=True) or self.folder):
-            self._refuse("open an SQLite file without `sqlite3.connect`")
+            self.refuse("start or signal a process")
+        elif event == "sqlite3.connect" and self.is_outside(path_of(arguments[0], is_uri=True) or self.folder):
+            self.refuse("open an SQLite file without `sqlite3.connect`")
         follows_link = audit_events.follows_links(event)
         paths = [path for path in audit_events.changed_paths(event, arguments) if not audit_events.is_harmless(path)]
         paths = [audit_events.real_path(path, follows_link=follows_link) for path in paths]
-        if any(map(self._is_outside, paths)):
+        if any(map(self.is_outside, paths)):
             if not self.folder:  # the parent is not listening yet
-                self._refuse("change a file")
-            if event == "open":
-                os.makedirs(os.path.dirname(paths[0]), exist_ok=True)  # the test's teardown may have removed it
-            self._ask(FileChange(paths))
+                self.refuse("change a file")
+            self.back_up(paths, creates=event == "open")
 
-    def _is_outside(self, path: str) -> bool:
+    def back_up(self, paths: list[str], *, creates: bool) -> None:
+        if creates:
+            os.makedirs(os.path.dirname(paths[0]), exist_ok=True)  # the test's teardown may have removed it
+        self._ask(FileChange(paths))
+
+    def skip(self, reason: str) -> NoReturn:
+        """End the child at once. The application could catch an exception, and take a path that it never would."""
+        with outside_user_code():
+            self._outgoing.send(Skipped(reason))
+            posix._exit(0)
+
+    def is_outside(self, path: str) -> bool:
         return not self.folder or not f"{path}/".startswith(f"{self.folder}/")
 
-    def _refuse(self, action: str) -> NoReturn:
+    def refuse(self, action: str) -> NoReturn:
         self.refusal = self.refusal or f"a replay may not {action}"
         raise PermissionError(f"a replay may not {action}")
 

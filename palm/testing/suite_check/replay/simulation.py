@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import quote
 
 from palm.sim.libraries.django import caches as django_caches
+from palm.sim.libraries.sqlalchemy import listeners
 from palm.sim.libraries.sqlite import RecordedConnection
 from palm.sim.services.postgres.server import PostgresServer, borrow_server
 from palm.sim.user_code import sandbox
@@ -40,6 +41,8 @@ from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.confinement import Parent, deny_attach
 from palm.testing.suite_check.replay.findings import findings_of
+from palm.testing.suite_check.replay.hooks import install_hooks
+from palm.testing.suite_check.replay.native_libraries import confine_native_libraries
 from palm.testing.suite_check.replay.probes import Probes
 from palm.testing.suite_check.replay.runs import Runs, writes_of
 from palm.testing.suite_check.replay.stand_ins import StandIns
@@ -83,6 +86,8 @@ def check(
         stand_ins = StandIns("" if postgres is None else postgres.url)
         probes = Probes(sim.timeline)
         state = _Globals()
+    install_hooks({listeners.MODULE: listeners.separate_listeners})
+    confine_native_libraries(parent)
     state.watch(module for module in related_modules(()) if not is_test_module(module))
     sandbox.use_globals(state)
     database.open(sim)

@@ -13,7 +13,7 @@ from palm.sim.timeline.model import Timeline
 from palm.sim.user_code.effects import effect
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.origin import current_origin
-from palm.sim.user_code.patching.imports import when_imported
+from palm.testing.suite_check.replay.hooks import install_hooks
 from palm.testing.suite_check.sends.model import OUTGOING, Call, Send
 from palm.testing.suite_check.sends.senders import SENDERS, Describe
 
@@ -26,7 +26,7 @@ class SendWatcher:
     def __init__(self, timeline: Timeline) -> None:
         self.sends: list[Send] = []
         self._timeline = timeline
-        when_imported({module: partial(self._patch, methods) for module, methods in SENDERS.items()}, (AttributeError,))
+        install_hooks({module: partial(self._patch, methods) for module, methods in SENDERS.items()})
 
     def _patch(self, methods: Mapping[str, Describe], module: Any) -> None:
         for path, describe in methods.items():
