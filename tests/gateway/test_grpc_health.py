@@ -26,6 +26,15 @@ from tests.support.cluster import START_S, cluster
 
 OPTIONS = "--grpc-port=0", "--grpc-service=a.Letters=letters", "--grpc-service=a.Later=later"
 CHECK = "/grpc.health.v1.Health/Check"
+SLOW = """
+import time
+import palm
+
+class Slow(palm.RegisteredServer):
+    def wait(self, payload):
+        print("has begun", flush=True)
+        time.sleep(1000)
+"""
 
 CHECKED = """
 import os, palm
@@ -126,6 +135,23 @@ def test_service_needs_one_healthy_instance(served: Served, channel: grpc.Channe
 def test_instance_counts_unless_it_reports_that_no_function_can_run(report, is_healthy: bool) -> None:
     health = HealthReports(None, ["shop"], 1, {} if report is None else {"peer": report})
     assert health.is_healthy(SimpleNamespace(peer="peer", functions=("pay", "refund"))) == is_healthy
+
+
+def test_service_whose_only_instance_is_draining_is_not_serving(
+    served: Served, channel: grpc.Channel, tmp_path: Path
+) -> None:
+    """The instance is still registered, because its call outlasts the watch."""
+    (script := tmp_path / "slow.py").write_text(SLOW)
+    server = served.cluster.serve("--name", "later", "--drain", "1000", script=str(script))
+    statuses = watch(channel, "a.Later")
+    assert "SERVING" in statuses
+    caller = served.cluster.start("call", "later.wait", "x")
+    server.wait_for("has begun")
+    server.process.send_signal(signal.SIGTERM)
+    assert next(statuses) == "NOT_SERVING"
+    assert (server.process.poll(), caller.process.poll()) == (None, None)
+    caller.kill()
+    server.kill()
 
 
 def test_gateway_serves_from_the_registry_s_first_answer_until_it_stops() -> None:

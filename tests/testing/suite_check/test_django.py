@@ -170,3 +170,53 @@ urlpatterns += [path("export", lambda _: StreamingHttpResponse(str(Wallet.object
     found = check(tmp_path, "-p pytest_django.plugin --ds settings -k export", test_club=tests)
 
     assert "not checked: GET /export: it writes while its response's body is read or closed" in found.text, found
+
+
+def test_manage_py_fails_if_a_test_fails_without_a_race(tmp_path):
+    write_project(tmp_path, SQLITE)
+    view = 'urlpatterns += [path("reset", lambda _: HttpResponse(Wallet.objects.update(coins=0)))]'
+    write(tmp_path / "club", views=f"{VIEWS}\nfrom django.http import HttpResponse\n{view}")
+    write(tmp_path, test_club=f"{TESTS}\n    def test_reset(self):\n        self.fail(self.client.get('/reset'))\n")
+    arguments = [
+        "-m",
+        "django",
+        "test",
+        "-k",
+        "reset",
+        "--settings",
+        "settings",
+        "--testrunner",
+        "palm.testing.DjangoCheckRunner",
+    ]
+
+    done = forked.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True)
+
+    found = Checked(done.returncode, done.stderr + done.stdout)
+    assert (found.status, found.summary) == (1, "0 errors, 0 questions. Checked 1 of 1 endpoint that wrote."), found
+    assert "FAILED (failures=1)" in found.output
+
+
+def test_refresh_of_a_session_is_replayed_once_but_a_view_that_changes_it_is_not_left_out(tmp_path):
+    write_project(tmp_path, SQLITE)
+    views = """
+from django.http import HttpResponse
+
+def count(request):
+    request.session["visits"] = request.session.get("visits", 0) + 1
+    return HttpResponse()
+
+urlpatterns += [path("a", lambda request: HttpResponse(request.user.pk)), path("count", count)]
+urlpatterns += [path("b", lambda request: HttpResponse(request.user.username))]
+"""
+    write(tmp_path / "club", views=VIEWS + views)
+    tests = TESTS
+    for page in ("a", "b", "count"):
+        tests += f"\n    def test_page_{page}(self):\n        self.client.force_login(User.objects.first())"
+        tests += f"\n        self.client.get('/{page}')\n"
+    settings = SETTINGS.format(database=SQLITE) + "SESSION_SAVE_EVERY_REQUEST = True"
+
+    found = check(tmp_path, "-p pytest_django.plugin --ds settings -k page", settings=settings, test_club=tests)
+
+    assert "requests that only refresh a session shared an earlier replay in GET /b." in found.text, found
+    assert [title.rpartition(" in ")[2] for title in found.titles] == ["GET /count"], found
+    assert found.summary.endswith("Checked 3 of 3 endpoints that wrote."), found

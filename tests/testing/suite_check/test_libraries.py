@@ -1,0 +1,213 @@
+"""Libraries with state of their own: files that C code writes, SQLAlchemy's listeners, and hooks that do not fit."""
+
+from __future__ import annotations
+
+from tests.testing.suite_check.projects import SHOP, SHOP_TESTS, check
+
+VIEWS = """
+def view(function):
+    def count_and_call():
+        function(run("UPDATE stock SET count = count + 1 RETURNING count"))
+        return ""
+
+    app.post(f"/{function.__name__}", endpoint=function.__name__)(count_and_call)
+"""
+
+
+def posting(*names):
+    return f"""{SHOP_TESTS}
+@pytest.mark.parametrize("name", {names})
+def test_post(name):
+    assert app.test_client().post(f"/{{name}}").status_code == 200
+"""
+
+
+def test_hook_that_cannot_be_installed_is_reported_with_the_version(tmp_path):
+    tests = "import asyncpg\n" + SHOP_TESTS
+
+    found = check(tmp_path, shop=SHOP, test_shop=tests, asyncpg="__version__ = '0.1.2'")
+
+    assert "note: the hook for asyncpg could not be installed in asyncpg 0.1.2 (AttributeError: " in found.text, found
+    assert found.summary == "1 error, 0 questions. Checked 1 of 1 endpoint that wrote."
+
+
+def test_files_of_native_writers_are_restored(tmp_path):
+    (tmp_path / "out").mkdir()
+    app = """
+import pyarrow, pyarrow.parquet
+from pyarrow.csv import write_csv
+
+@view
+def export(n):
+    pyarrow.parquet.write_table(pyarrow.table({"n": [n]}), f"out/{n}.parquet")
+    write_csv(pyarrow.table({"n": [n]}), "out/last.csv")
+
+@view
+def dataset(n):
+    pyarrow.parquet.write_to_dataset(pyarrow.table({"n": [n]}), "lake")
+"""
+
+    found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=posting("export", "dataset"))
+
+    assert (found.status, found.summary) == (0, "0 errors, 0 questions. Checked 1 of 2 endpoints that wrote."), found
+    assert "not checked: POST /dataset: it adds files to a dataset from C" in found.text
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["6.parquet", "last.csv"]
+    assert (tmp_path / "out" / "last.csv").read_text() == '"n"\n6\n'
+    assert len(list((tmp_path / "lake").iterdir())) == 1
+
+
+def test_endpoints_with_embedded_databases_are_skipped_without_failing_the_command(tmp_path):
+    app = """
+import contextlib, duckdb, lmdb
+from duckdb import connect
+
+kept_duck, kept_env = duckdb.connect("kept.duckdb"), lmdb.open("kept")
+app.config["ENV_OF_LMDB"] = lmdb.open("nested")
+
+def insert(db):
+    db.execute("CREATE TABLE IF NOT EXISTS t (n int); INSERT INTO t VALUES (1)")
+
+def put(env, n):
+    with env.begin(write=True) as transaction:
+        transaction.put(b"%d" % n, b"")
+
+@view
+def new_duck(n):
+    with contextlib.suppress(Exception), connect("new.duckdb") as db:
+        insert(db)
+
+@view
+def old_duck(n):
+    insert(kept_duck)
+
+@view
+def new_env(n):
+    with lmdb.open("new") as env:
+        put(env, n)
+
+@view
+def old_env(n):
+    put(kept_env, n)
+
+@view
+def nested_env(n):
+    put(app.config["ENV_OF_LMDB"], n)
+"""
+    after = """
+def test_each_post_wrote_once():
+    from shop import connect, kept_duck, kept_env, lmdb
+    assert [db.execute("FROM t").fetchall() for db in (kept_duck, connect("new.duckdb"))] == [[(1,)]] * 2
+    assert [env.stat()["entries"] for env in (kept_env, lmdb.open("new"), app.config["ENV_OF_LMDB"])] == [1, 1, 1]
+"""
+    tests = posting("new_duck", "old_duck", "new_env", "old_env", "nested_env") + after
+
+    found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=tests)
+
+    assert (found.status, found.summary) == (0, "0 errors, 0 questions. Checked 0 of 5 endpoints that wrote."), found
+    assert found.text.count("whose changes a replay could not undo") >= 4, found
+
+
+def test_mocked_native_library_is_left_alone(tmp_path):
+    app = "import lmdb, unittest.mock\nlmdb.open = unittest.mock.Mock()\n@view\ndef save(n): lmdb.open('data')"
+
+    found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=posting("save"))
+
+    assert found.summary == "0 errors, 0 questions. Checked 1 of 1 endpoint that wrote.", found
+
+
+def test_each_process_has_the_listeners_that_its_own_requests_add(tmp_path):
+    app = """
+from sqlalchemy import Column, Integer, String, create_engine, event
+from sqlalchemy.orm import Session, declarative_base, sessionmaker
+
+engine = create_engine("sqlite:///shop.db")
+factory = sessionmaker(engine)
+
+class Stock(declarative_base()):
+    __tablename__ = "stock"
+    item, count = Column(String, primary_key=True), Column(Integer)
+
+def commit():
+    run("UPDATE stock SET count = count + 1")
+    with factory() as db:
+        db.get(Stock, "rope")
+        db.commit()
+
+def add(*args):
+    run("UPDATE stock SET count = count + 10")
+
+def during_commit(target, name):
+    assert not event.contains(target, name, add)
+    event.listen(target, name, add)
+    commit()
+    event.remove(target, name, add)
+
+@view
+def once(n):
+    event.listen(Session, "after_commit", lambda session: add(), once=True)
+    commit()
+
+@view
+def on_factory(n):
+    during_commit(factory, "after_commit")
+
+@view
+def on_model(n):
+    during_commit(Stock, "load")
+
+@event.listens_for(Session, "before_commit")
+def inherited(session):
+    add()
+
+@view
+def muted(n):
+    event.remove(Session, "before_commit", inherited)
+    commit()
+    event.listen(Session, "before_commit", inherited)
+
+@view
+def racing(n):
+    event.listen(Session, "after_commit", lambda session: take("rope"), once=True)
+    commit()
+"""
+    tests = posting("once", "on_factory", "on_model", "muted", "racing")
+
+    found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=tests)
+
+    assert [title for title in found.titles if title.startswith("error")] == ["error: race in POST /racing"], found
+    assert found.summary.endswith("Checked 5 of 5 endpoints that wrote."), found
+
+
+def test_refused_request_on_the_tests_connection_is_not_committed(tmp_path):
+    """The loser of an optimistic update leaves its order to be rolled back, as closing its connection would do."""
+    app = """
+        import sqlite3
+        from flask import Flask
+        from fastapi import FastAPI, Response
+
+        wsgi, asgi = Flask(__name__), FastAPI()
+        db = sqlite3.connect("shop.db", check_same_thread=False)
+        db.executescript("CREATE TABLE orders (n); CREATE TABLE stock AS SELECT 5 AS count")
+
+        def order():
+            [(left,)] = db.execute("SELECT count FROM stock").fetchall()
+            db.execute("INSERT INTO orders VALUES (1)")
+            if not db.execute("UPDATE stock SET count = count - 1 WHERE count = ?", [left]).rowcount:
+                return 409
+            db.commit()
+            return 201
+
+        wsgi.post("/wsgi")(lambda: ("", order()))
+        asgi.post("/asgi")(lambda: Response(status_code=order()))
+    """
+    tests = """
+        from fastapi.testclient import TestClient
+        from shop import asgi, wsgi
+
+        def test_order():
+            assert wsgi.test_client().post("/wsgi").status_code == TestClient(asgi).post("/asgi").status_code == 201
+    """
+
+    found = check(tmp_path, shop=app, test_shop=tests)
+
+    assert found.summary == "0 errors, 0 questions. Checked 2 of 2 endpoints that wrote.", found
