@@ -46,9 +46,9 @@ class Verdict(NamedTuple):
     gap: Difference
 
     @property
-    def places(self) -> list[set[str]]:
-        """The tables, keys and URLs that lack something, and those that have too much."""
-        return [{fact.target for fact in facts} for facts in self.gap]
+    def places(self) -> set[tuple[str, str]]:
+        """The tables, keys and URLs that differ, each with `missing` or `extra`."""
+        return {(side, fact.target) for side, facts in self.gap._asdict().items() for fact in facts}
 
 
 def finding_of(verdict: Verdict, function: str) -> Finding:

@@ -11,11 +11,13 @@ from palm.testing.checking.outcomes import Masks
 from palm.testing.explorer.plan import Point
 from palm.testing.suite_check.reruns import calls, comparison
 from palm.testing.suite_check.reruns.findings import FAILED, LOST, RACE, REPEATED, WRONG, Verdict, finding_of
-from palm.testing.suite_check.reruns.runs import MAX_FREEZE_MS, Rerun, Variant
+from palm.testing.suite_check.reruns.runs import Rerun, Variant
 from palm.testing.suite_check.results import NotChecked, Result
 
 MAX_FAULTS = 12
 """How many kills, and how many freezes, one call gets."""
+_UNTIL_THAWED_MS = 10**12
+"""The rerun ends a freeze itself. A nearer end would remain as a timer, and keep idle time from being skipped."""
 
 
 class Judge:
@@ -39,6 +41,8 @@ class Judge:
         call = self._call
         if not call.task_id and self._normal.calls.messages[call].header.at_most_once:
             return
+        for name in self._normal.shared_globals:
+            self._result.gaps.append(f"kills did not reset the global `{name}`, because the tests use it too")
         end = next((step for step in call.steps if step.kind == RETURN), None)
         if end is None:
             raise NotChecked("it did not run to its end in the test")
@@ -57,7 +61,7 @@ class Judge:
     def _add(self, verdict: Verdict) -> None:
         """Add a finding, unless it is an earlier one that another fault has provoked again."""
         as_serious = (other for other in self._verdicts if other.is_error >= verdict.is_error)
-        if not any(verdict.kind == other.kind or verdict.places == other.places for other in as_serious):
+        if not any(verdict.kind == other.kind or verdict.places <= other.places for other in as_serious):
             self._verdicts.append(verdict)
             self._result.findings.append(finding_of(verdict, self._result.endpoints[0]))
 
@@ -70,7 +74,7 @@ class Judge:
             freezes = []
         yield from ((step, _kill_after(step)) for step in kills[:MAX_FAULTS])
         for step in freezes[:MAX_FAULTS]:
-            yield step, Point("pause", "before", step.kind, step.number, MAX_FREEZE_MS)
+            yield step, Point("pause", "before", step.kind, step.number, _UNTIL_THAWED_MS)
 
     def _judge(self, run: Rerun, fault: Point) -> Verdict | None:
         normal, start = self._normal, self._call.steps[0]
@@ -86,7 +90,9 @@ class Judge:
             return None
         twins = [control, self._rerun(replace(normal.variant, seed_offset=1))]
         pairs = [[normal.facts, twin.facts] for twin in twins if not twin.has_failed]
-        references = [self._at_failure_of(run, other).facts for other in (normal, control)]
+        references = [self._at_failure_of(run, normal).facts, control.facts]
+        if Counter(references[0]) != Counter(normal.facts):  # the test writes more after the failed statement
+            references[1] = self._at_failure_of(run, control).facts
         masks = Masks([*pairs, references])
         self._note_hidden_places(masks)
         actual = comparison.masked(run.facts, masks)

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from inspect import getmodule
 from typing import NamedTuple, Protocol
 
 from palm.errors import HarnessError
@@ -22,7 +23,7 @@ from palm.testing.checking.facts import TASK, Fact, parse
 from palm.testing.checking.inspector import Inspector
 from palm.testing.checking.state import data_files, read_data
 from palm.testing.explorer.injector import HANG_AFTER_NS, WATCHDOG_INTERVAL_NS, Hang, Injector, Limits
-from palm.testing.explorer.module_state import ModuleState
+from palm.testing.explorer.module_state import ModuleState, is_test_module
 from palm.testing.explorer.plan import Plan, Point
 from palm.testing.explorer.runner import restored_environment
 from palm.testing.simulate import Simulation
@@ -31,7 +32,7 @@ from palm.testing.suite_check.reruns.changed_files import Changes, changes_undon
 from palm.testing.suite_check.reruns.statements import Statement, failed_statement
 from palm.testing.suite_check.results import NotChecked
 
-MAX_FREEZE_MS = 60_000
+MAX_FREEZE_NS = 60 * NANOSECONDS
 """Twice as long as it takes to redeliver the task of a frozen instance."""
 MAX_FINISH_S = 60
 """How long the functions that are running at the end of a test may continue."""
@@ -85,6 +86,7 @@ class Rerun:
         copies: The call that got the fault at `fault_step`, and the later ones for its message.
         error_types: The class names of the test's exception, of its causes and of their bases.
         executed: How often the variant's statement ran.
+        shared_globals: The application's globals that servers have changed, and that no kill resets.
     """
 
     variant: Variant
@@ -97,6 +99,7 @@ class Rerun:
     error_types: tuple[str, ...] = ()
     failed_at: Statement | None = None
     executed: int = 0
+    shared_globals: list[str] = field(default_factory=list)
 
     @property
     def has_failed(self) -> bool:
@@ -105,7 +108,7 @@ class Rerun:
 
 def rerun(subject: Subject, modules: ModuleState, variant: Variant) -> Rerun:
     """Raises NotChecked if the run cannot be observed."""
-    run = Rerun(variant)
+    run, shared = Rerun(variant), modules.watch_shared_changes()
     with changes_undone() as changes, modules.restored(), restored_environment(variant.seed_offset):
         observer = _Observer(subject, modules, run, changes)
         with (
@@ -118,6 +121,9 @@ def rerun(subject: Subject, modules: ModuleState, variant: Variant) -> Rerun:
         raise NotChecked(observer.problem)
     if error is not None:
         run.error_types, run.failed_at = error_types_of(error), failed_statement(error)
+    for holder, name in shared.changed:
+        if (module := getmodule(holder)) and not is_test_module(module):
+            run.shared_globals.append(f"{holder.__name__}.{name}")
     return run
 
 
@@ -211,7 +217,7 @@ class _Observer:
         fault, call = self._run.variant.fault, step.execution
         if fault is None or fault.fault != "pause" or call is None:
             return
-        ends_ns = self._kernel.now + MAX_FREEZE_MS * 1_000_000 - NANOSECONDS
+        ends_ns = self._kernel.now + MAX_FREEZE_NS
         # A copy that takes longer is waiting for a lock of the frozen one.
         patience_ns = (self._subject.limits.longest_function_ns or 0) + NANOSECONDS
 
