@@ -19,8 +19,11 @@ class LastSeats:
         self._winners: dict[str, Request] = {}
 
     def add(self, request: Request) -> None:
-        if not request.is_refused:
-            self._winners[request.endpoint_key] = request
+        if request.is_refused:
+            return
+        if any(write.verb == "DELETE" for write in request.writes):  # which would explain a later refusal at that path
+            self._winners = {key: winner for key, winner in self._winners.items() if winner.path != request.path}
+        self._winners[request.endpoint_key] = request
 
     def prepare(self, request: Request) -> None:
         """Ask for a copy of the database if a request may turn out to be a loser. Its endpoint is not known yet."""
@@ -46,6 +49,19 @@ def with_losers_rows(winner: Request, loser: Request) -> DatabaseCopy | None:
         return None
     own_tables = {write.table for write in winner.writes if write.verb not in ("UPDATE", "DELETE")}
     return winner.copies[0].with_new_rows(later[0], own_tables)
+
+
+def is_repetition(winner: Request, loser: Request) -> bool:
+    """Whether the test has sent the very same request again, as to see that a token works only once."""
+    return _content(winner) == _content(loser)
+
+
+def _content(request: Request) -> object:
+    plain = str, bytes, int, list, tuple, dict
+    context = {key: value if type(value) in plain else id(value) for key, value in request.context.items()}
+    # Each request has a copy of Django's test handler, which may hold the user.
+    attributes = {name: id(value) for name, value in getattr(request.app, "__dict__", {}).items()}
+    return request.path, request.body, context, attributes
 
 
 def _outline(request: Request) -> tuple[str, int]:

@@ -22,7 +22,7 @@ from palm.testing.suite_check.child import Child
 from palm.testing.suite_check.databases.postgres import PostgresCopy
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.direct_calls.hooks import FunctionHooks
-from palm.testing.suite_check.last_seat import LastSeats, with_losers_rows
+from palm.testing.suite_check.last_seat import LastSeats, is_repetition, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.recording import refreshes
 from palm.testing.suite_check.recording.clients import Clients
@@ -239,13 +239,17 @@ class Scheduler:
 
     def _plan_last_seat(self, winner: Request, loser: Request) -> None:
         pair, claim = [winner, loser], (f"refused {loser.endpoint_key}", self._test)
+        if is_repetition(winner, loser):
+            pair = [winner, winner]  # which needs only one order
+            if any(set(replay.requests) == {winner} for replay in self._pending):
+                return
         if self._spent_share >= 1:
             self._unchecked.append(self._result_for(pair, reason=BUDGET_SPENT))
         elif sum(replay.claim == claim for replay in self._pending) >= MAX_REFUSALS:
             self._unchecked.append(self._result_for(pair, reason=f"a test has at most {MAX_REFUSALS} such pairs"))
         else:
             replay = self._add_pending(pair, claim)
-            replay.database = with_losers_rows(winner, loser)
+            replay.database = with_losers_rows(winner, loser) if loser in pair else None
             if replay.database is not None:  # a row that the test has added may be one that stops the winner
                 replay.children.append(self._fork(pair))
 
@@ -276,7 +280,7 @@ class Scheduler:
     def _replay(self, requests: list[Request], job: _Job, parent: Parent) -> Checked:
         self._recorder.is_on = False
         last = replace(requests[-1], writes=job.writes, **job.late_fields)
-        both = [requests[0], last] if len(requests) == 2 else [last, last]
+        both = [requests[0], last] if requests[0] is not requests[-1] else [last, last]
         found = simulation.check(both, job.database, job.postgres, self._drivers, parent, checks_all=self._checks_all)
         return found._replace(gaps=found.gaps + failed_hooks)
 

@@ -33,6 +33,13 @@ def api(person):
 def form(person):
     return book(person, 302)
 
+@app.post("/two/<person>")
+def two(person):
+    if len(run("SELECT 1 FROM seats")) == 2:
+        return "", 409
+    run("INSERT INTO seats SELECT count(*) FROM seats")
+    return "", 201
+
 @app.post("/safe/<person>")
 def safe(person):
     if run("SELECT 1 FROM seats") or not run("INSERT INTO seats VALUES ('taken') ON CONFLICT DO NOTHING RETURNING 1"):
@@ -56,6 +63,9 @@ def post(view, person):
     run(f"INSERT INTO logins VALUES ('{person}')")
     return app.test_client().post(f"/{view}/{person}").status_code
 
+def test_repeated():
+    assert [post("two", "ann") for _ in range(20)] == [201] * 2 + [409] * 18
+
 def test_stranger():
     assert (post("api", "ann"), app.test_client().post("/api/bob").status_code) == (201, 403)
 
@@ -77,3 +87,9 @@ def test_refusal_by_a_redirect_counts_and_a_correct_view_passes_on_postgres(tmp_
     checked = check(tmp_path, "-k 'form or safe'", club=club, test_club=TESTS)
     assert checked.titles == ["error: race in POST /form/<person> and POST /form/<person>"], checked
     assert "/safe" not in checked.output
+
+
+def test_request_that_is_repeated_until_it_is_refused_is_overlapped_once_more(tmp_path):
+    checked = check(tmp_path, "-k repeated", club=ON_SQLITE, test_club=TESTS)
+    assert checked.titles == ["error: race in POST /two/<person> and POST /two/<person>"], checked
+    assert "not checked" not in checked.output
