@@ -157,6 +157,24 @@ def run(sql):
         db.execute(sql.replace("INTEGER NOT NULL", "serial"))
 """
 
+PALM_TASKS = """
+import palm, socket
+
+no_etcd = socket.create_server(("127.0.0.1", 0))
+client = palm.Client(f"127.0.0.1:{{no_etcd.getsockname()[1]}}", journal={url!r})
+client.enqueue("search.create_tables")
+
+@view
+def apart():
+    with transaction() as db:
+        client.enqueue("search.index", add_order(db))
+
+@view
+def together():
+    with transaction() as db:
+        client.enqueue("search.index", add_order(db), connection=db)
+"""
+
 DJANGO = """
 from functools import partial
 
@@ -289,3 +307,10 @@ def test_on_commit_and_locks_that_the_tests_disable_give_no_error_in_django(tmp_
         "question: disabled lock in POST /row_lock",
     ], checked
     assert "Checked 4 of 4 endpoints" in checked.summary
+
+
+def test_palm_task_is_early_unless_it_is_enqueued_through_the_requests_connection(tmp_path, postgres_url):
+    shop = SHOP + (ON_POSTGRES + PALM_TASKS).format(url=postgres_url)
+    checked = check(tmp_path, shop=shop, test_shop=TESTS)
+    assert checked.titles == ["question: early message in POST /apart"], checked
+    assert "Checked 2 of 2 endpoints" in checked.summary, checked

@@ -31,6 +31,7 @@ from palm.sim.user_code.patching.references import heap_listed_once, instances_o
 from palm.sim.user_code.processes.mutable_parts import library_globals
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.unsupported.refused_calls import refused_in
+from palm.tasks import user_transaction
 from palm.testing.explorer.exploration import GC_THRESHOLDS
 from palm.testing.explorer.module_state import is_test_module
 from palm.testing.simulate import Simulation
@@ -91,6 +92,8 @@ def check(
     state.watch(module for module in related_modules(()) if not is_test_module(module))
     sandbox.use_globals(state)
     database.open(sim)
+    # The copy has the tables for `enqueue(connection=...)`, which would otherwise reject the simulated journal.
+    user_transaction.create_tables = lambda operations: None
     sim.services.start_on_demand()
 
     def on_new_run() -> None:
