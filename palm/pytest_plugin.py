@@ -95,12 +95,10 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         "--palm-check", action="store_true", help="replay the tests' writing requests, to find races and lost writes"
     )
     add_suite_check_options(group.addoption)
-    parser.addini(
-        "palm_scenarios",
-        "folders whose scenario files are tests",
-        type="paths" if _IS_SUPPORTED else "args",
-        default=[],
-    )
+    if _IS_SUPPORTED:
+        parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
+    else:
+        parser.addini("palm_scenarios", _TOO_OLD)
 
 
 def add_suite_check_options(add_option: Callable[..., object]) -> None:
