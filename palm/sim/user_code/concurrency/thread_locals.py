@@ -10,8 +10,6 @@ import gc
 import threading
 import weakref
 from _thread import _local as NativeLocal
-from itertools import compress, count, repeat
-from operator import is_
 from types import CellType
 from typing import Any, Self
 
@@ -103,9 +101,7 @@ def separate_thread_locals() -> None:
             if str(owner.get("__name__")).partition(".")[0] not in _SKIPPED:
                 _replace_in_dict(owner, proxies)
         elif type(owner) is list and owner is not found:
-            # One of the lists may be that of the whole heap.
-            for index in list(compress(count(), map(is_, map(type, owner), repeat(NativeLocal)))):
-                owner[index] = proxies.get(id(owner[index]), owner[index])
+            owner[:] = [proxies.get(id(item), item) for item in owner]
         elif type(owner) is CellType:
             owner.cell_contents = proxies[id(owner.cell_contents)]
         elif package_of(type(owner)) not in _SKIPPED:  # which includes the proxies

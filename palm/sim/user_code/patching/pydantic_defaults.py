@@ -8,10 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from palm.sim.user_code.patching.patches import patched
 
 VALIDATOR = "__pydantic_validator__"
+_unaffected: WeakKeyDictionary[type, int] = WeakKeyDictionary()
+"""The id of each validator that needs no replacement. Many modules import the same class, and its schema is large."""
 
 
 def simulated_validators(holder: ModuleType | type, replacement_of: Callable[[object], object]) -> dict[type, object]:
@@ -19,12 +22,14 @@ def simulated_validators(holder: ModuleType | type, replacement_of: Callable[[ob
     validators = {}
     for kind in list(vars(holder).values()):
         real: Any = vars(kind).get(VALIDATOR) if issubclass(type(kind), type) else None
-        if type(real).__name__ != "SchemaValidator":
+        if type(real).__name__ != "SchemaValidator" or _unaffected.get(kind) == id(real):
             continue
         build, (schema, *options) = real.__reduce__()
         if (simulated := _with_replacements(schema, replacement_of)) != schema:
             with patched(kind, VALIDATOR, None):  # or older versions of pydantic would reuse it
                 validators[kind] = build(simulated, *options)
+        else:
+            _unaffected[kind] = id(real)
     return validators
 
 

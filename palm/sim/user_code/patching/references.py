@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -68,8 +69,7 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
 _unfreeze_once = cache(gc.unfreeze)  # `gc.freeze` hides objects from a search of the heap
 
 
-_Heap = tuple[list[Any], list[type]]
-_listed_heaps: list[_Heap] = []
+_listed_heaps: list[dict[type, list[Any]]] = []
 
 
 def instances_of(*bases: type) -> list[Any]:
@@ -77,24 +77,29 @@ def instances_of(*bases: type) -> list[Any]:
     kinds = list(bases)
     for base in kinds:
         kinds += type.__subclasses__(base)
-    objects, types = _listed_heaps[-1] if _listed_heaps else _list_heap()
-    return list(compress(objects, map(set(kinds).__contains__, types)))
+    if _listed_heaps:
+        return [value for kind in dict.fromkeys(kinds) for value in _listed_heaps[-1].get(kind, ())]
+    _unfreeze_once()
+    objects = gc.get_objects()
+    return list(compress(objects, map(set(kinds).__contains__, map(type, objects))))
 
 
 @contextmanager
 def heap_listed_once() -> Iterator[None]:
     """Make the block's calls of `instances_of` share one listing. They miss the objects that the block creates."""
-    _listed_heaps.append(_list_heap())
+    _unfreeze_once()
+    _listed_heaps.append(by_class(gc.get_objects()))
     try:
         yield
     finally:
         _listed_heaps.pop()
 
 
-def _list_heap() -> _Heap:
-    _unfreeze_once()
-    objects = gc.get_objects()
-    return objects, list(map(type, objects))
+def by_class(values: Iterable[Any]) -> dict[type, list[Any]]:
+    groups = defaultdict(list)
+    for value in values:
+        groups[type(value)].append(value)
+    return groups
 
 
 def _is_plain_object(kind: type) -> bool:

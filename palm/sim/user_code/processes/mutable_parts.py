@@ -139,11 +139,11 @@ def merged(part: Part, own: Contents, before: Contents, after: Contents) -> Cont
 def is_opaque(value: object) -> bool:
     """Return whether a search must not look inside a value."""
     kind: type = type(value)
-    return _is_opaque_class(kind)
+    return is_opaque_class(kind)
 
 
 @lru_cache(maxsize=4096)
-def _is_opaque_class(kind: type) -> bool:
+def is_opaque_class(kind: type) -> bool:
     return (
         kind in ATOMS
         or issubclass(kind, _OPAQUE_CLASSES)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import sys
 from abc import ABCMeta
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import compress, count, filterfalse
@@ -29,6 +28,7 @@ from palm.sim.libraries.sqlalchemy.orm import (
 )
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
 from palm.sim.user_code.patching.patches import patched
+from palm.sim.user_code.patching.references import by_class
 from palm.sim.user_code.processes.change_detector import ChangeDetector
 from palm.sim.user_code.processes.forking import Copies, caches_among, is_application, may_need_copies
 from palm.sim.user_code.processes.mutable_parts import (
@@ -271,11 +271,8 @@ class ProcessGlobals:
         """Do as `_share` does, but find no parts. The models of an ORM lead to a hundred thousand objects."""
         skipped, engine = library_globals(), engine_class()
         while level:
-            by_class: defaultdict[type, list[Any]] = defaultdict(list)
-            for value in level:
-                by_class[type(value)].append(value)
-            level = []
-            for kind, values in by_class.items():
+            groups, level = by_class(level), []
+            for kind, values in groups.items():
                 if kind in ATOMS:
                     continue
                 if kind is FunctionType:  # for all other values, the class decides whether they are skipped

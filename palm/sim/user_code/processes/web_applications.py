@@ -26,7 +26,14 @@ from palm.sim.user_code.processes.forking import (
     is_application_class,
     is_cache,
 )
-from palm.sim.user_code.processes.mutable_parts import Contents, Part, is_opaque, library_globals, merged, parts_of
+from palm.sim.user_code.processes.mutable_parts import (
+    Contents,
+    Part,
+    is_opaque_class,
+    library_globals,
+    merged,
+    parts_of,
+)
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.user_files import has_users_class, is_user_file, is_users_class, package_of
 
@@ -169,7 +176,7 @@ class ApplicationState(ProcessGlobals):
             holders: list[Any] = []
             for value in level:
                 kind: type = type(value)
-                role = _Role.IRRELEVANT if is_opaque(value) else _role_of(kind)
+                role = _role_of(kind)
                 if role is _Role.IRRELEVANT or (kind in (list, dict, set) and not value):
                     continue
                 key = id(value)  # each call runs the audit hooks
@@ -203,7 +210,7 @@ class _Role(Enum):
 
 @lru_cache(maxsize=4096)
 def _role_of(kind: type) -> _Role:
-    if package_of(kind) in _SCHEMA_PACKAGES:
+    if is_opaque_class(kind) or package_of(kind) in _SCHEMA_PACKAGES:
         return _Role.IRRELEVANT
     if kind is FunctionType:
         return _Role.FUNCTION

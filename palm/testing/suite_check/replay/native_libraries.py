@@ -27,7 +27,8 @@ def confine_native_libraries(parent: Parent) -> None:
         original = getattr(holder, name)
         if not _is_fake(original):
             setattr(holder, name, replacement)
-            replacements[original] = replacement
+            if isinstance(holder, ModuleType):
+                replacements[original] = replacement
 
     def patch(name: str, module: Any) -> None:
         if type(module) is not ModuleType or module.__name__ != name:  # the test has put a fake in its place
@@ -51,7 +52,7 @@ def confine_native_libraries(parent: Parent) -> None:
 
 
 class _OpenClient:
-    """Takes the place of an instance of a refused class. It keeps that alive, whose finalizer could write."""
+    """Takes the place of an instance of a refused class. It keeps the instance, whose finalizer could write."""
 
     def __init__(self, parent: Parent, original: object) -> None:
         self._parent, self._original = parent, original
