@@ -51,6 +51,8 @@ def _is_same_race(first: Occurrence, second: Occurrence) -> bool:
     (finding, result), (other, other_result) = first, second
     if not finding.racing_lines:
         return False
+    if finding.is_error != other.is_error and result is not other_result:
+        return False  # a lock may protect these lines against one request, and not against another
     if finding.conflict and finding.conflict == other.conflict:
         return True
     if result is other_result:

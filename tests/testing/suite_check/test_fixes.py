@@ -67,6 +67,39 @@ def test_advice_on_postgresql_knows_the_real_locks_and_results(tmp_path, postgre
     assert not wrong, wrong
 
 
+def test_two_different_requests_must_lock_the_same_row(tmp_path):
+    app = """
+        from models import *
+
+        @atomic
+        def add_coin(request, seat, column):
+            Seat.objects.select_for_update().filter(**{column: seat}).exists()
+            Jar.objects.update(coins=Jar.objects.get().coins + 1)
+            return HttpResponse()
+
+        urlpatterns = [path(f"{name}/<column>/<seat>", add_coin) for name in ("same", "other")]
+    """
+    tests = """
+        from django.test import Client
+        from shop import Seat, tables
+
+        def test_one_row_through_two_queries():
+            Client().post("/same/id/1"), Client().post("/same/id__lt/2")
+
+        def test_two_rows():
+            Seat.objects.create()
+            Client().post("/other/id/1"), Client().post("/other/id/2")
+    """
+
+    found = check(tmp_path, shop=app, test_shop=tests, models=(TWINS / "django_models.txt").read_text())
+
+    assert found.titles == [
+        "error: new 500 in POST /other/<column>/<seat> and POST /other/<column>/<seat>",
+        "question: disabled lock in POST /other/<column>/<seat>",
+    ], found
+    assert "/same/" not in found.output.partition("\nerror: ")[2].partition("\n\n")[0]
+
+
 REPOSITORY = """
 def load():
     return db().execute("SELECT count FROM stock").fetchall()[0][0]

@@ -15,8 +15,9 @@ from palm.sim.timeline.columns import assignments_of
 from palm.sim.timeline.explain import cite, location, race_sentences
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.races import Race
+from palm.testing.suite_check.databases.rows import bare_name
 from palm.testing.suite_check.replay import statements, verdicts
-from palm.testing.suite_check.replay.blame import is_on_one_table, row_locks
+from palm.testing.suite_check.replay.blame import is_on_one_table, parting_lines, row_locks
 from palm.testing.suite_check.replay.locks.table import ROW, Lock
 from palm.testing.suite_check.replay.statements import data_writes, is_insert, sql_of, tables_of, verb_of
 from palm.testing.suite_check.replay.verdicts import Verdict
@@ -110,7 +111,7 @@ def _words_for(verdict: Verdict) -> _Words:
     writes = [step for call in verdict.run.timeline.executions for step in data_writes(call)]
     tables = {table for step in writes for table in tables_of(step)}
     for orm, words in ((django_orm, _DJANGO), (sqlalchemy_orm, _SQLALCHEMY)):
-        if not tables.isdisjoint(map(statements.bare_name, orm.model_names())):
+        if not tables.isdisjoint(map(bare_name, orm.model_names())):
             return words
     if any("/sqlalchemy/" in line.file for step in writes for line in step.stack):
         return _SQLALCHEMY
@@ -182,9 +183,11 @@ def _advise_on_duplicate(verdict: Verdict, race: Race | None, words: _Words) -> 
             return "The application answers the rejected duplicate with a 500. Use the existing row, or send a 4xx."
         if not re.search("Integrity|Unique", errors):
             return "The database rejects the duplicate, and the code that handles this fails. Fix it at that line."
+        undo = f" Its earlier writes remained, so make them all in one transaction ({words.transaction})."
         return (
             f"The database already rejects the duplicate. Catch {words.violation} around that write (in "
-            f"{words.savepoint}, if the transaction continues), and then use the existing row or answer with a 4xx."
+            f"{words.savepoint}, if the transaction continues), and then do what the request does when it finds the "
+            f"row.{undo if _has_spare_rows(verdict) else ''}"
         )
     stopped = violation or next(filter(statements.is_ignored_duplicate, writes), None)
     if stopped is not None and race is not None and tables_of(stopped) & tables_of(race.rival):
@@ -207,7 +210,8 @@ def _advise_on_race(verdict: Verdict, race: Race | None, words: _Words) -> str:
         return f"Make the writes in one transaction, and begin it by locking a row that both use ({words.lock})."
     own_writes = [step for step in data_writes(race.call) if tables_of(step) & tables_of(race.rival)]
     if missed := next(filter(statements.has_matched_nothing, own_writes), None):
-        subject = f"The {verb_of(missed)} at {location(missed.cited_line) or cite(missed)} matched no row"
+        place = location(parting_lines(race._replace(write=missed))[1]) or cite(missed)
+        subject = f"The {verb_of(missed)} at {place} matched no row"
         if any(answer.status >= 400 for answer in verdict.run.answers.values()):
             return f"{subject}, but the earlier writes remained. Move that conditional write before them, or {lock}."
         return (
@@ -232,13 +236,17 @@ def _advise_on_race(verdict: Verdict, race: Race | None, words: _Words) -> str:
 def _advise_on_new_row(race: Race, words: _Words) -> str:
     parent = f"lock their parent row before this read ({words.lock})"
     constraint = f"a unique constraint ({words.constraint}) on the columns that the read looks up"
-    if any("_or_create(" in line.text for line in race.write.stack):
+    if any("_or_create(" in line.text for line in race.read.stack):
         return f"Nothing stops both requests from creating the row. Add {constraint}."
     if _AGGREGATE.search(sql_of(race.read)):
         return (
             f"The read misses rows that the other request adds, so {parent}. If only one may exist, add {constraint}."
         )
     return f"Add {constraint}, and handle {words.violation}. If several such rows may exist, {parent}."
+
+
+def _has_spare_rows(verdict: Verdict) -> bool:
+    return verdict.difference.extra.total() > verdict.difference.missing.total()
 
 
 def _is_computed_in_sql(write: Step) -> bool:

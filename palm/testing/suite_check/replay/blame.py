@@ -17,10 +17,10 @@ from palm.sim.timeline.races import Race, likeliest_race
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.sites import function_at
+from palm.testing.suite_check.databases.rows import bare_name
 from palm.testing.suite_check.replay.locks.table import ROW, Lock
 from palm.testing.suite_check.replay.runs import Moments, Run
 from palm.testing.suite_check.replay.statements import (
-    bare_name,
     data_reads,
     data_writes,
     has_failed,
@@ -37,15 +37,21 @@ _FOR_UPDATE = re.compile(r"(?i)\bFOR (NO KEY )?UPDATE\b")
 def race_behind(run: Run, tables: Collection[str], serial_runs: Iterable[Run] = ()) -> Race | None:
     """Return the race that explains why a run of two overlapping requests has failed, or why `tables` differ."""
     is_stale, locks = _compare_reads(run, serial_runs), row_locks(run)
+    differing = set(map(bare_name, tables))
+    # A request may recover from several failed writes before one ends it.
+    recovered = [step for call in run.origins for step in list(filter(has_failed, data_writes(call)))[:-1]]
 
     def rank(race: Race) -> tuple[bool, ...]:
         is_locked = any(lock.keys and lock.covers(race.read) and lock.covers(race.write) for lock in locks)
         has_found_rows = run.results.get(race.read) != []
         main_table = targets_of(race.read)[0].name
+        # An ORM skips the write of a stale value that equals the other's. Only the other's write then shows the table.
+        explains_outcome = has_failed(race.write) or bool(differing & (tables_of(race.write) | tables_of(race.rival)))
         return (
             is_stale.get(race.read) is True,
             is_stale.get(race.read) is not False,
             not is_locked,
+            explains_outcome,
             is_on_one_table(race),
             main_table in tables_of(race.rival),  # and not one that the read only joins
             has_found_rows != is_insert(race.rival),  # a row that was found has probably been changed
@@ -53,10 +59,12 @@ def race_behind(run: Run, tables: Collection[str], serial_runs: Iterable[Run] = 
         )
 
     # Without a candidate, the stale value may come from Redis or a file.
-    return max(candidate_races(run, tables), key=rank, default=None) or likeliest_race(run.timeline.executions)
+    return max(candidate_races(run, tables, recovered), key=rank, default=None) or likeliest_race(
+        run.timeline.executions
+    )
 
 
-def candidate_races(run: Run, tables: Collection[str]) -> list[Race]:
+def candidate_races(run: Run, tables: Collection[str], ignored_writes: Collection[Step] = ()) -> list[Race]:
     """Pair the likeliest write with each earlier read of a table that the other request wrote, the latest read first.
 
     Keys are not compared, because a driver may send one UUID as text and then as bytes.
@@ -75,7 +83,7 @@ def candidate_races(run: Run, tables: Collection[str]) -> list[Race]:
     for call, write, rival in suspects:
         # What the held request read after its wait was not stale.
         before = run.fault_step if call is held else write
-        if races := _races_of(call, write, rival, before):
+        if write not in ignored_writes and (races := _races_of(call, write, rival, before)):
             return races
     return []
 

@@ -97,8 +97,9 @@ def _describe_last_step(call: Execution) -> str:
 def _describe_kill(verdict: Verdict) -> list[str]:
     run = verdict.run
     assert run.fault_step is not None, "nothing is lost without the kill"
+    places = filter(None, (cite(run.fault_step), describe_stack(run.fault_step.lines[:-1])))
     return [
-        f"The process was killed right after the commit at {cite(run.fault_step)}.",
+        f"The process was killed right after the commit at {', called from '.join(places)}.",
         f"The same request, sent again, got {_answer(run.answers[1])} and did not complete the work.",
     ]
 

@@ -12,12 +12,11 @@ from urllib.parse import unquote
 
 from palm.sim.timeline.model import Execution, Step
 from palm.testing.checking.outcomes import Difference
-from palm.testing.suite_check.databases.rows import NEW, Changes, Table
+from palm.testing.suite_check.databases.rows import NEW, Changes, Table, bare_name
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.redaction import sent_fields
 from palm.testing.suite_check.replay.runs import Run
 from palm.testing.suite_check.replay.statements import (
-    bare_name,
     data_reads,
     data_writes,
     is_ignored_duplicate,

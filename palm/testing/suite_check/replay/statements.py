@@ -26,11 +26,6 @@ def tables_of(step: Step) -> set[str]:
     return {target.name for target in targets_of(step)}
 
 
-def bare_name(table: str) -> str:
-    """Return a table's name as `tables_of` has it, without its schema and quotes."""
-    return table.lower().rpartition(".")[2].strip('"')
-
-
 def sql_of(step: Step) -> str:
     return "; ".join(sql for sql, _ in step.statements)
 

@@ -19,14 +19,14 @@ from palm.sim.timeline.races import plausible_races
 from palm.sim.timeline.targets import is_transaction_control, targets_of
 from palm.testing.checking.facts import Fact
 from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
-from palm.testing.suite_check.databases.rows import DELETED, NEW
+from palm.testing.suite_check.databases.rows import DELETED, NEW, bare_name
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay import repeats
 from palm.testing.suite_check.replay.locks.table import Lock, common_lock
 from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED
 from palm.testing.suite_check.replay.rollbacks import check_commit
 from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
-from palm.testing.suite_check.replay.statements import bare_name, data_writes, tables_of
+from palm.testing.suite_check.replay.statements import data_writes, tables_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
 
 RACE, BOTH_ACCEPTED, NEW_500 = "race", "double success", "new 500"
