@@ -24,10 +24,10 @@ def failure(text="'PT'", kind="KeyError", function="shop.tax", file="/srv/shop.p
 @pytest.mark.parametrize(
     ("original", "found", "expected"),
     [
-        (failure(), failure(file="/home/shop.py", line=9), ""),
+        (failure(), failure(file="/checkout/shop.py", line=9), ""),
         (failure("<Order at 0x7f01>"), failure("<Order at 0x7f02>"), ""),
         (failure("at 2025-01-01 10:00:00.1"), failure("at 2025-01-01 10:00:01.2"), ""),
-        (failure("slow (/srv/shop.py, line 3)"), failure("slow (/home/shop.py, line 4)"), ""),
+        (failure("slow (/srv/shop.py, line 3)"), failure("slow (/checkout/shop.py, line 4)"), ""),
         (failure("at 2025-01-01 10:00:00"), failure("at 2025-01-02 10:00:00"), "message"),
         (failure("status 500"), failure("status 404"), "message"),
         (failure(), failure(code="NAMES[country]"), "line"),

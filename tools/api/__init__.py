@@ -88,7 +88,7 @@ RULES = {
     "Named jobs": "named-job-rules sql-and-kafka stream-rules",
     "Files": "file-formats file-jobs table-functions direct-job-rules",
     "Production": "journal processes stops status gateway known-limits",
-    "Testing": "simulator check suite-check scenarios",
+    "Testing": "simulator check reproduce suite-check scenarios",
 }
 """The hand-written pages of docs/reference, as the index groups them."""
 
