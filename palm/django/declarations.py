@@ -31,6 +31,7 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
     expires: float | datetime | None = None
     after: tuple[str, ...] = ()
     when: When | None = None
+    prefetch: Duration | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -97,7 +98,7 @@ _DEFAULTS = {
     "backend": base.DEFAULT_TASK_BACKEND_ALIAS,
     "takes_context": False,
 }
-_FUNCTION_OPTIONS = ("retries", "backoff", "max_backoff", "retry_on", "timeout", "rate", "at_most_once")
+_FUNCTION_OPTIONS = ("retries", "backoff", "max_backoff", "retry_on", "timeout", "rate", "at_most_once", "prefetch")
 
 
 def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
@@ -106,8 +107,8 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
     Args:
         function: The function, when the decorator is used without parentheses.
         **options: Django's `priority`, `queue_name`, `backend` and `takes_context`, and the options `retries`,
-            `backoff`, `max_backoff`, `retry_on`, `timeout`, `rate` and `at_most_once` of `palm.function`. `timeout`
-            defaults to the backend's `TIMEOUT`, and `None` means no limit.
+            `backoff`, `max_backoff`, `retry_on`, `timeout`, `rate`, `at_most_once` and `prefetch` of `palm.function`.
+            `timeout` defaults to the backend's `TIMEOUT`, and `None` means no limit.
 
     Returns:
         The task, or else a decorator.

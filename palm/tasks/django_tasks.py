@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from math import inf
 from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 
 from palm.errors import HandlerFailed, PalmError
+from palm.ports.journal import Row
 from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
@@ -88,6 +90,8 @@ class DjangoTasks:
         """The lanes whose next task is waiting for a child process. Those of lower priority wait too."""
         self._childless_names: dict[Lane, set[str]] = {}
         """The names that each lane's last claim has passed over, because no child process was free for them."""
+        self._prefetching: set[Lane] = set()
+        """The lanes whose last claim had more tasks than slots."""
         for name in sorted(set(project.schedules.values())):
             self.children.preload(name, self._on_loaded)
 
@@ -102,8 +106,11 @@ class DjangoTasks:
             self.declarations.add(self._loaded_schedules.popleft())
         return count > 0
 
-    def claim(self, tx: TaskTransaction, lane: Lane, first: int, count: int) -> Queries[tuple[list[Claim], int, float]]:
-        """Claim up to `count` of the oldest tasks that would start at once, from row number `first` on.
+    def claim(
+        self, tx: TaskTransaction, lane: Lane, first: int, count: int, prefetched: int = 0
+    ) -> Queries[tuple[list[Claim], int, float]]:
+        """Claim up to `count` of the oldest tasks, from row number `first` on. They must be able to start at once,
+        except that up to `prefetched` of them may wait for a slot if they have `prefetch`.
 
         Returns the claims, the next `first`, and the time from which the lane may have more such tasks.
         """
@@ -112,20 +119,36 @@ class DjangoTasks:
             if other.queue.priority > lane.queue.priority and until > tx.now:
                 return [], first, tx.now + CHILD_POLL_S
         self._childless_names.pop(lane, None)
-        select_head = self._claims.select_next(tx, f"number, {SIZE}, name, crashes", lane, first, count)
+        slots = count - prefetched
+        if lane in self._prefetching:  # the tasks of the last claim may take these slots
+            self._prefetching.remove(lane)
+            slots = 0
+        select_head = self._claims.select_next(tx, f"number, {SIZE}, name, crashes, key_limit", lane, first, count)
         head, paused = yield from together(select_head, _paused_targets(tx))
         if not head:
             return [], first, inf
-        tasks = [Wanted(name, crashes > 0) for _, _, name, crashes in head]
+        if len(head) > slots:
+            may_wait = list(takewhile(partial(self._may_prefetch, paused), head))
+            count = max(slots, len(may_wait))
+            head = head[:count]
+        tasks = [Wanted(name, crashes > 0) for _, _, name, crashes, _ in head[:slots]]
         is_plain = all(task.name and task.name not in paused and not self._rate_of(task.name) for task in tasks)
         if is_plain and self.children.can_start(tasks):
             claims = yield from self._claims.claim_locked(tx, lane, first_column(within_window(head)))
+            if len(claims) > slots:
+                self._prefetching.add(lane)
             more_at = tx.now if len(head) == count or len(claims) < len(head) else inf
             return claims, claims[-1].number + 1 if claims else first, more_at
-        chosen, more_at = yield from self._choose(tx, lane, count, paused)
+        chosen, more_at = yield from self._choose(tx, lane, slots, paused)
         claims = (yield from self._claims.claim_locked(tx, lane, chosen)) if chosen else []
         claims.sort(key=lambda claim: chosen.index(claim.number))
         return claims, head[0][0], more_at
+
+    def _may_prefetch(self, paused: Collection[str], task: Row) -> bool:
+        _, _, name, crashes, limit = task
+        if crashes or limit or name in paused:
+            return False
+        return self.children.prefetch_ns(name) > 0 and self.children.is_loaded(name)
 
     def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> Queries[float]:
         """Like `Claims.oldest_wait`, for a snoozed task with this name. Other names count only if they can start."""

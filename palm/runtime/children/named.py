@@ -103,6 +103,8 @@ class NamedChildren:
 
     def __init__(self, host: Host, pool: ChildPool, function: str, options: Options) -> None:
         assert options.name_of is not None
+        self.has_prefetch = False
+        """Whether a task with the option `prefetch` has been loaded."""
         self._host = host
         self._pool = pool
         self._function = function
@@ -139,6 +141,17 @@ class NamedChildren:
     def options_of(self, name: str) -> Options | None:
         """Return a task's options, or None if no child has tried to load it. `label` is empty if that has failed."""
         return _UNKNOWN if self._is_broken(name) else self._options.get(name)
+
+    def prefetch_ns(self, name: str) -> int:
+        """Return a task's `prefetch`, or 0 if it must not be claimed ahead. A `rate` spaces the claims themselves."""
+        options = self.options_of(name)
+        return 0 if options is None or options.rate else options.prefetch_ns
+
+    def is_loaded(self, name: str) -> bool:
+        """Whether the task could start in any slot that becomes free, without another child having to load it."""
+        if self._may_share(Wanted(name)):
+            return self._shared in self._loaded[name]
+        return sum(child is not self._shared for child in list(self._loaded[name])) >= self._concurrency
 
     def can_start(self, tasks: Sequence[Wanted]) -> bool:
         """Whether there is a child for each of these tasks now."""
@@ -446,6 +459,7 @@ class NamedChildren:
         if self._options.get(name) is _UNKNOWN:  # the child in which it has failed must load it again
             self._loaded[name] = {}
         self._options[name] = options
+        self.has_prefetch |= options.prefetch_ns > 0
         self._loaded[name][child] = inf
 
     def _ask(self, child: PooledChild, name: str, id: str, done: Callable[[Any], None]) -> None:

@@ -154,6 +154,7 @@ class Dispatcher:
     def drain(self) -> None:
         """Stop claiming new tasks, but keep storing the outcomes of the tasks that are already claimed."""
         self.is_busy = self._is_draining = True
+        self._local.drain()
         self._signal.set()
 
     def stop(self, on_stopped: Callable[[], None]) -> None:
@@ -481,17 +482,19 @@ class Dispatcher:
 
     def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> Queries[list[Claim]]:
         """Claim as many tasks as this instance has offered room for."""
-        counts = Counter[Lane]()
+        counts, prefetched = Counter[Lane](), Counter[Lane]()
         for offer in offers:
             if self._last_chance.allows(offer.lane, self._held.ids):
                 counts[offer.lane] += offer.tasks
+                prefetched[offer.lane] += offer.prefetched
         if not counts:  # `vet` would forget the suspect that is waiting for its turn
             return []
         parts = []
         for lane, count in counts.items():
             if lane in self._lanes.pending:
                 fails_only_here = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
-                parts.append(self._lanes.claim(tx, lane, count, leaves_retries=fails_only_here))
+                claim = self._lanes.claim(tx, lane, count, prefetched=prefetched[lane], leaves_retries=fails_only_here)
+                parts.append(claim)
         claimed: list[Claim] = []
         if self._django:  # its lanes share their rates and child processes
             for part in parts:

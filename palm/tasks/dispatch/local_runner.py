@@ -45,7 +45,9 @@ MAX_RESERVATION_NS = 4_000_000_000
 """A distant journal gets longer: enough round trips for the dispatcher to finish its housekeeping and then claim."""
 
 START_NS = 100_000_000
-"""How long a claim may wait in this instance before it is undone."""
+"""How long a claim may wait in this instance before it is undone. With `prefetch`, it may wait twice that time."""
+
+MAX_WITHDRAW_REPEATS = 4
 
 IN_ORDER_NS = 10_000_000_000
 """For how long after a task with a `limit` its lane claims nothing ahead. A claim that waits could be overtaken."""
@@ -66,6 +68,8 @@ class Offer(NamedTuple):
     lane: Lane
     slots: int
     tasks: int
+    prefetched: int
+    """How many of the `tasks` have no slot, if the lane has `prefetch`."""
 
 
 class _LaneState:
@@ -76,7 +80,7 @@ class _LaneState:
         self.capacity = instance.capacities[function]
         self.declared = instance.signatures[function].declared
         self.is_once = options.at_most_once
-        self.may_claim_ahead = bool(self.capacity.calls) and not (self.is_once or options.shares_process)
+        self.options = options
         # With `at_most_once`, the instance never runs a message again by itself. Only the journal does.
         priority = effective_priority_of(queue.priority, is_call=False)
         self.header = partial(
@@ -88,8 +92,15 @@ class _LaneState:
         """The slots and tasks of the offers that the dispatcher has not answered."""
         self.in_order_until = 0
         self.pace = Pace()
+        self.has_prefetched = False
         self.ahead: list[int] = []
         """The ids of the recent `Invoke` requests that had more claims than slots."""
+
+    @property
+    def may_claim_ahead(self) -> bool:
+        if not self.capacity.calls or self.is_once:
+            return False
+        return self.pace.prefetch_ns > 0 or not self.options.shares_process
 
     def messages(self, slots: int) -> int:
         return slots * (self.capacity.batch or 1)
@@ -117,7 +128,7 @@ class LocalRunner:
         self._next_sequence = 0
         self._invoke_ids = count(_FIRST_INVOKE_ID)
         self._reserved_since: int | None = None
-        self._is_watching = self._is_stopped = False
+        self._is_watching = self._is_draining = self._is_stopped = False
         self._scheduler.tasks = self
         instance.health.listeners.append(self._update_requests)
 
@@ -180,6 +191,15 @@ class LocalRunner:
                 by_lane.setdefault(claim.lane, set()).add(sequence)
         for lane, sequences in by_lane.items():
             self._scheduler.abandon(Abandon(self._lanes[lane].job, frozenset(sequences)))
+
+    def drain(self) -> None:
+        """Undo the prefetched claims that have not started, so that other workers can run them at once."""
+        self._is_draining = True
+        for state in self._lanes.values():
+            if state.has_prefetched:
+                self._instance.leave_fast_path()
+                for invoke_id in state.ahead[::-1]:
+                    self._withdraw(state, invoke_id, 0)
 
     def stop(self) -> None:
         """Start nothing more, and ignore further outcomes."""
@@ -246,7 +266,9 @@ class LocalRunner:
                 tasks = max(tasks, at_once + ahead - state.pace.unfinished - state.offered)
         if tasks > 0:
             state.offered += tasks
-            self.offers.append(Offer(state.lane, slots, tasks))
+            prefetched = tasks - state.messages(slots) if state.pace.prefetch_ns else 0
+            state.has_prefetched |= prefetched > 0
+            self.offers.append(Offer(state.lane, slots, tasks, prefetched))
             self._wake()
 
     def _check_reservations(self) -> None:
@@ -268,7 +290,7 @@ class LocalRunner:
 
     def _start(self, state: _LaneState, claims: Sequence[Claim], slots: int, lease_until: int) -> None:
         function, now, invokes = state.lane.target.function, self._host.now(), []
-        if not self._instance.can_run(function):
+        if self._is_draining or not self._instance.can_run(function):
             self._end(list(map(Unstarted, claims)))
             claims = []
         if self._is_held_back(state):
@@ -276,13 +298,27 @@ class LocalRunner:
             self._host.call_at(state.paused_until + 1_000_000, self._update_requests)
         if any(claim.limit for claim in claims):
             state.in_order_until = now + IN_ORDER_NS
+        if claims:
+            state.pace.prefetch_ns = self._prefetch_ns(state, claims)
         state.pace.add(len(claims), now)
+        withdraw_at = now + max(START_NS, 2 * state.pace.prefetch_ns)
         for (tries, _), group in groupby(claims, lambda claim: (claim.failed_tries, claim.crashes)):
             invokes.append(self._invoke_for(state, list(group), tries, lease_until))
-            self._host.call_at(now + START_NS, partial(self._withdraw, state, invokes[-1].invoke_id, START_NS))
+            self._host.call_at(withdraw_at, partial(self._withdraw, state, invokes[-1].invoke_id, 0))
         if len(claims) > state.messages(slots):
             state.ahead += [invoke.invoke_id for invoke in invokes]
         self._scheduler.use_slots(function, slots, invokes)
+
+    def _prefetch_ns(self, state: _LaneState, claims: Sequence[Claim]) -> int:
+        """Return the smallest `prefetch` of these tasks. Each of a Django worker's tasks has its own options."""
+        if self._host.now() < state.in_order_until:
+            return 0
+        name_of, children = state.options.name_of, self._instance.invoker.named
+        if name_of is None or children is None:
+            return state.options.prefetch_ns
+        if not children.has_prefetch:  # saves decoding the payloads
+            return 0
+        return min(children.prefetch_ns(name_of(claim.payload)) for claim in claims)
 
     def _invoke_for(self, state: _LaneState, claims: Sequence[Claim], tries: int, start_by: int) -> Invoke:
         sequences = range(self._next_sequence, self._next_sequence + len(claims))
@@ -297,15 +333,16 @@ class LocalRunner:
         batch.deaths = (Death(self._instance.name, Peer("")),) * claims[0].crashes  # for a shared child process
         return Invoke(next(self._invoke_ids), batch, None)
 
-    def _withdraw(self, state: _LaneState, invoke_id: int, waited_ns: int) -> None:
+    def _withdraw(self, state: _LaneState, invoke_id: int, repeats: int) -> None:
         """Undo the unstarted claims of an `Invoke`, and those that were queued behind them."""
         unfinished = self._scheduler.count_unfinished(invoke_id)
-        state.ahead = [later for later in state.ahead if later > invoke_id]
-        for withdrawn in (*state.ahead[::-1], invoke_id) if unfinished else ():
+        state.ahead = list(filter(self._scheduler.count_unfinished, state.ahead))
+        behind = [later for later in state.ahead if later > invoke_id]
+        for withdrawn in (*behind[::-1], invoke_id) if unfinished else ():
             self._scheduler.withdraw(Withdraw(withdrawn))
         # A child process gives up its unstarted calls a little later, so ask again.
-        if unfinished > state.messages(1) and state.may_claim_ahead and waited_ns < 5 * START_NS:
-            again = partial(self._withdraw, state, invoke_id, waited_ns + START_NS)
+        if unfinished > state.messages(1) and state.may_claim_ahead and repeats < MAX_WITHDRAW_REPEATS:
+            again = partial(self._withdraw, state, invoke_id, repeats + 1)
             self._host.call_at(self._host.now() + START_NS, again)
 
     def on_finished(self, finished: event.Finished) -> None:

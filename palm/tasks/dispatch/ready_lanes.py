@@ -132,14 +132,21 @@ class ReadyLanes:
     # -- taking tasks from them ---------------------------------------------------------------------------------------
 
     def claim(
-        self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False
+        self, tx: TaskTransaction, lane: Lane, count: int, *, prefetched: int = 0, leaves_retries: bool = False
     ) -> Queries[list[Claim]]:
-        """Claim the lane's next tasks. With `leaves_retries`, skip the retries that have only just become due."""
-        self._claim_sizes[lane] = count
+        """Claim the lane's next tasks. With `leaves_retries`, skip the retries that have only just become due.
+
+        `prefetched` is the part of `count` that has no slots, and is offered because of the option `prefetch`.
+        """
         # While tenants take turns, a claim may pass over lower row numbers, so `_first` must stay where it is.
         is_in_order = lane not in self._claims.plain_turn_at
+        if not is_in_order:  # tasks with a `limit` are not prefetched
+            count, prefetched = count - prefetched, 0
+        if not count:
+            return []
+        self._claim_sizes[lane] = count
         if self._django is not None:
-            return (yield from self._claim_django_tasks(self._django, tx, lane, count, is_in_order))
+            return (yield from self._claim_django_tasks(self._django, tx, lane, count, prefetched, is_in_order))
         first = self._first[lane]
         if leaves_retries:
             is_no_fresh_retry = "(failed_tries = 0 OR due_at < ?)"
@@ -148,6 +155,9 @@ class ReadyLanes:
             )
         else:
             claims, has_more = yield from self._claims.claim(tx, lane, first, count)
+        if prefetched and any(claim.limit for claim in claims[count - prefetched :]):
+            self._claims.undo(tx, [claim.claim_id for claim in claims[count - prefetched :]])
+            claims, has_more = claims[: count - prefetched], True
         self._give_snooze_turns(lane, claims)
         if claims and is_in_order:
             self._first[lane] = claims[-1].number + 1
@@ -156,9 +166,9 @@ class ReadyLanes:
         return claims
 
     def _claim_django_tasks(
-        self, django: DjangoTasks, tx: TaskTransaction, lane: Lane, count: int, is_in_order: bool
+        self, django: DjangoTasks, tx: TaskTransaction, lane: Lane, count: int, prefetched: int, is_in_order: bool
     ) -> Queries[list[Claim]]:
-        claims, next_first, more_at = yield from django.claim(tx, lane, self._first[lane], count)
+        claims, next_first, more_at = yield from django.claim(tx, lane, self._first[lane], count, prefetched)
         self._give_snooze_turns(lane, claims)
         if is_in_order:
             self._first[lane] = next_first

@@ -20,6 +20,9 @@ MAX_RETRIES = 100
 DEFAULT_MAX_BACKOFF_NS = 60_000_000_000
 MAX_CONCURRENCY = 4_096
 MAX_BATCH = 4_096
+MAX_PREFETCH_S = 1
+"""A task must start within its worker's lease, of which a second is left just before a heartbeat."""
+
 CODECS = ("bytes", "text", "json", "pickle")
 
 _RATE = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*/\s*([a-z]+)\s*")
@@ -74,6 +77,7 @@ class Options:
     cancellable: bool | None = None
     finish: Callable[[Any, Any], Any] | None = None
     cold_start_ns: int = 0
+    prefetch_ns: int = 0
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
     lost: tuple[str, ...] = ()
@@ -113,6 +117,7 @@ _PLAIN_OPTIONS = frozenset(
         "codec",
         "cold_start_ns",
         "finish",
+        "prefetch_ns",
         "rate",
         "rpc",
         # These have no effect without `retries`.
@@ -158,6 +163,7 @@ def function(
     finish: Callable[[Any, Any], Any] | None = None,
     live: bool = False,
     drain: bool = True,
+    prefetch: float | None = None,
 ) -> Callable[[F], F]: ...
 
 
@@ -183,6 +189,7 @@ def function(
     finish: Callable[[Any, Any], Any] | None = None,
     live: bool = False,
     drain: bool = True,
+    prefetch: float | None = None,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
@@ -230,6 +237,9 @@ def function(
         live: Make a generator wait for its reader, and keep no results, so that it may yield any number of them. It can
             only be read with `stream`. It never runs again: if its instance stops, the reader gets `FateUnknown`.
         drain: With False, a graceful stop ends a live stream at once, after its results so far.
+        prefetch: The seconds of background tasks, up to 1, that a worker may claim before it has slots for them. This
+            keeps it busy if the journal is far away. A crash delays all claimed tasks and counts against each, and no
+            other worker can start them while they wait. Calls and jobs are not affected.
 
     Returns:
         The method itself, with the options attached.
@@ -241,8 +251,8 @@ def function(
         @palm.function(retries=3, retry_on=ConnectionError, timeout=2)
         def fetch(self, url: str) -> bytes: ...
 
-    A function with `at_most_once` cannot have `retries` or `bisect`, a generator cannot have `batch`, and an
-    `async def` function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
+    A function with `at_most_once` cannot have `retries`, `bisect` or `prefetch`, a generator cannot have `batch`, and
+    an `async def` function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
     `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
     a numpy array with one row per message.
 
@@ -254,6 +264,7 @@ def function(
         _check_integer(name, "retries", retries, 0, MAX_RETRIES)
         _check_live(name, live, retries, batch, process)
         _check_drain(name, drain, live)
+        _check_prefetch(name, prefetch, at_most_once, live)
         if concurrency is not None:
             _check_integer(name, "concurrency", concurrency, 1, MAX_CONCURRENCY)
         if batch is not None:
@@ -301,6 +312,7 @@ def function(
             rate=0.0 if rate is None else calls_per_second(name, rate),
             cancellable=cancellable,
             cold_start_ns=0 if cold_start is None else nanoseconds(name, "cold_start", cold_start),
+            prefetch_ns=0 if prefetch is None else nanoseconds(name, "prefetch", prefetch, MAX_PREFETCH_S),
             finish=finish,
             rpc=options_of(decorated).rpc,
         )
@@ -392,6 +404,18 @@ def _check_drain(name: str, drain: object, live: bool) -> None:
         raise BadRequest(
             f"function {name!r} has drain=False, which ends only live streams: add live=True, or remove drain"
         )
+
+
+def _check_prefetch(name: str, prefetch: object, at_most_once: bool, live: bool) -> None:
+    if prefetch is None:
+        return
+    if at_most_once:
+        raise BadRequest(
+            f"function {name!r} has at_most_once and prefetch={prefetch!r}, so a crash would fail tasks that have not "
+            "started: use only one of them"
+        )
+    if live:
+        raise BadRequest(f"function {name!r} has live=True and prefetch, but cannot run as a task: remove prefetch")
 
 
 def calls_per_second(name: str, rate: object) -> float:
