@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from functools import lru_cache
 from math import inf
 from typing import Callable, Collection, Mapping, NamedTuple
 
@@ -60,6 +61,12 @@ def can_claim(claimable: Claimable, lane: Lane) -> bool:
     return not lane.is_split and (callers is None or lane.queue.server in callers)
 
 
+@lru_cache(maxsize=256)
+def _decode_functions(claimable: str | None, failing: str | None) -> tuple[Claimable | None, Collection[str]]:
+    """These columns rarely change, and are the same for most of a server's dispatchers."""
+    return json.loads(claimable or "null"), json.loads(failing or "[]")
+
+
 class Roster:
     """One dispatcher's view of the others."""
 
@@ -98,7 +105,7 @@ class Roster:
             [tx.namespace, self._dispatcher],
         )
         self.others = {
-            id: Member(server, seen_at, exits_at, json.loads(claimable or "null"), json.loads(failing or "[]"))
+            id: Member(server, seen_at, exits_at, *_decode_functions(claimable, failing))
             for id, server, seen_at, exits_at, claimable, failing in rows
         }
 
@@ -115,7 +122,7 @@ class Roster:
         `missing` has the error of each route whose tasks are waiting for a function that no instance has.
         """
         # If the table is locked, wait here. An idle dispatcher would otherwise take the blocked ones for dead.
-        tx.raw.defer("UPDATE palm_tasks SET crashes = 0 WHERE number = 0")
+        tx.raw.defer("UPDATE palm_tasks SET crashes = 0 WHERE number = ?", [0])  # a parameter gets it prepared
         values = [tx.now, *map(json.dumps, (claimable, sorted(failing), missing)), self._dispatcher]
         update = query(
             "UPDATE palm_dispatchers SET seen_at = ?, claimable = ?, failing = ?, missing = ? WHERE id = ? RETURNING 1",

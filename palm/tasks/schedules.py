@@ -19,7 +19,7 @@ from palm.core.pickling import accept_older_pickles
 from palm.core.route import Route
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
-from palm.ports.journal import Dialect, Journal, Row, Transaction
+from palm.ports.journal import Dialect, Journal, Row, Statement, Transaction
 from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import CHECK, work_channel
@@ -199,6 +199,10 @@ def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, 
         for server, function in _STAGE.findall(schedule.route)
         if server in functions and function not in functions[server] and function not in BUILT_IN
     }
+
+
+def count_schedules(tx: TaskTransaction, server: str) -> Statement:
+    return f"SELECT COUNT(*) FROM palm_schedules WHERE {_OF_SERVER}", [tx.namespace, server, server + _NO_OVERLAP]
 
 
 def next_schedule_at(tx: TaskTransaction, server: str, declared: str) -> Queries[float]:

@@ -44,12 +44,15 @@ def measure(sim: Simulation, seconds: int = 4) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("worker", [plain_worker(20, 1, 0), django_worker(4, 0)], ids=["plain", "django"])
-def test_idle_worker_takes_two_round_trips_for_a_heartbeat_and_two_for_a_sweep(sim: Simulation, worker) -> None:
+def test_idle_worker_takes_two_round_trips_for_a_heartbeat_and_none_for_a_sweep(sim: Simulation, worker) -> None:
     client = sim.client()
     for index in range(10):
         client.enqueue(f"other{index}.run", b"", expires=3600)
     sim.serve(worker, name="django")
-    assert measure(sim, 10) == (0, 0)
+    sim.run(3)
+    before = sim.journal.round_trips
+    sim.run(10)
+    assert (STARTS, sim.journal.round_trips - before) == ([], 5 * 2)
 
 
 @pytest.mark.parametrize(

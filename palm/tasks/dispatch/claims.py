@@ -492,15 +492,15 @@ class Claims:
 
     def held(self, tx: TaskTransaction, *, locks: bool = False) -> Queries[dict[ClaimId, bool]]:
         """Return the claims that the journal lists for this dispatcher, and whether the task of each is running."""
-        sql = "SELECT number, claim FROM palm_tasks WHERE namespace = ? AND holder = ? AND"
+        held = "FROM palm_tasks WHERE namespace = ? AND holder = ?"
         values = [tx.namespace, self._dispatcher]
-        lock = "FOR UPDATE" if locks and tx.skip_locked else ""
-        # A task that is cancelled between the two queries is in both.
-        running, ended = yield [
-            (f"{sql} server = ? AND state = 'running' AND dispatcher = holder {lock}", [*values, self._server]),
-            (f"{sql} holder IS NOT NULL AND state <> 'running'", values),
-        ]
-        return dict.fromkeys(running, True) | dict.fromkeys(ended, False)
+        running = f"SELECT number, claim, 1 {held} AND server = ? AND state = 'running' AND dispatcher = holder"
+        ended = f"SELECT number, claim, 0 {held} AND holder IS NOT NULL AND state <> 'running'"
+        if locks and tx.skip_locked:  # a task that is cancelled between the two queries is in both
+            found = yield [(f"{running} FOR UPDATE", [*values, self._server]), (ended, values)]
+        else:
+            found = yield [(f"{running} UNION ALL {ended}", [*values, self._server, *values])]
+        return {(number, serial): bool(is_running) for rows in found for number, serial, is_running in rows}
 
     # -- crashes ------------------------------------------------------------------------------------------------------
 

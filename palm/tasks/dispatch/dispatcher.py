@@ -9,7 +9,8 @@ is taken over. Nothing but the journal ever runs a stage again. See docs/interna
 
 1. The *heartbeat* renews the lease, and compares the `HeldClaims` with the journal.
 2. The *exchange* stores the new outcomes and makes new claims.
-3. The *sweep* searches the whole table for work that no notice has announced. Another exchange follows it.
+3. The *sweep* searches the whole table for work that no notice has announced. Another exchange follows it. An idle
+   dispatcher usually skips both, because its heartbeat includes a `probe`.
 4. The `Settler` expires late tasks, unblocks those that wait for a key or for other tasks, and deletes old ones.
 5. Among many dispatchers, one that was idle sends a *receipt*, which saves the others their queries. See `Inbox`.
 
@@ -59,6 +60,7 @@ from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Unstarted, fate_unknown_error
 from palm.tasks.dispatch.placement import Placement
+from palm.tasks.dispatch.probe import Findings, probe
 from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.receipts import announce_returned, fire_notice, send_receipt
@@ -131,6 +133,8 @@ class Dispatcher:
         self._unsubscribe: Callable[[], object] | None = None
         self._has_claimed = False
         """Whether this dispatcher has made a claim since it last was idle."""
+        self._wants_slots = False
+        """Whether the last exchange has asked the instance for slots."""
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._stop_cause = ""
@@ -348,6 +352,8 @@ class Dispatcher:
 
         Returns the tasks to settle, and whether a lane has tasks that this instance cannot run.
         """
+        if not self._needs_exchange():  # as after a notice that was deferred, which must not wake the instance too
+            return [], False
         offers = _take_all(self._local.offers)
         started: list[Claim] = []
         wanted: dict[Lane, bool] = {}
@@ -366,7 +372,13 @@ class Dispatcher:
                 wanted = self._wanted_here(plans)
             return to_settle, bool(remote) or self._placement.has_helpers
         finally:  # also after an error, to free the slots of the offers
+            self._wants_slots = bool(wanted)
             self._host.submit(partial(self._local.update, offers, started, wanted, self._lease.until))
+
+    def _needs_exchange(self) -> bool:
+        has_outcomes = self._held.outcomes or self._local.outcomes or self._remote.outcomes
+        involves_slots = self._lanes.pending or self._local.offers or self._wants_slots
+        return bool(has_outcomes or involves_slots) or self._has_due_work()
 
     def _has_due_work(self) -> bool:
         return self._must_scan or self._due_timer.due_at <= time.time() or self._progress.due_at <= time.monotonic()
@@ -581,10 +593,10 @@ class Dispatcher:
             beat = self._roster.beat(
                 tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
             )
-            reads: list[Queries[object]] = [self._suspect_sessions(tx), self._sweep_timer.on_heartbeat(tx)]
+            reads: list[Queries[object]] = [self._suspect_sessions(tx), self._probe_if_idle(tx)]
             if self._django:
                 reads.append(self._django.declarations.read(tx))
-            was_listed, is_running, sessions, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
+            was_listed, is_running, sessions, findings, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
             if not was_listed:  # if this dispatcher was taken for dead, a takeover may be in progress
                 is_running = tx.run(self._claims.held(tx, locks=True))
             unknown = is_running.keys() - self._held.ids
@@ -592,6 +604,9 @@ class Dispatcher:
             self._roster.remove(tx, dead)
             if self._django:
                 self._django.declarations.reconcile(tx, self._id)
+            skips_sweep = findings is not None and not (findings.needs_sweep or dead or unknown)
+            if skips_sweep:
+                tx.run(self._follow_probe(tx, findings), commits=True)
         if self._django:
             self._django.declarations.on_committed()
         # Revoke before the lease is renewed, so that a claim that was taken over cannot start under the new one.
@@ -601,17 +616,42 @@ class Dispatcher:
             self._core.world.submit(partial(self._remote.revoke, revoked))
         self._lease.renew(began_ns, self._host.now())
         self._local.set_round_trip(self._lease.round_trip_ns)
-        self._inbox.on_heartbeat(self._placement.all_dispatchers(), self._lease.round_trip_ns)
+        dispatchers = self._placement.all_dispatchers()
+        self._inbox.on_heartbeat(dispatchers, self._lease.round_trip_ns)
         # A dispatcher that has stopped holds its claims until it exits, and the heartbeat after that removes it.
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
         with suppress(JournalError), journal_timeout(JOURNAL_TIMEOUT_S):  # the next heartbeat tries again
             self._dead_dispatchers.check(sessions, alive=self._roster.others)
+        if skips_sweep:
+            self._sweep_timer.skip(began_at, self._heartbeat_at)
         if dead or unknown:  # their tasks must be taken over, or found again
             self._sweep_timer.request_full_sweep()
-        self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
+        self._core.world.submit(partial(self._remote.on_roster, dispatchers))
         # A Django worker that this journal does not list runs the tasks of another database.
         self._placement.has_helpers = not self._django and self._call_on_io_thread(self._remote.has_helpers)
+
+    def _probe_if_idle(self, tx: TaskTransaction) -> Queries[Findings | None]:
+        """Read the oldest snapshot for the next sweep, and also probe if that sweep is likely to find nothing."""
+        has_work = self._held.ids or self._lanes.pending or self._due_timer.has_snoozed_tasks
+        if has_work or not self._sweep_timer.is_probe_due:
+            yield from self._sweep_timer.on_heartbeat(tx)
+            return None
+        findings = yield from probe(tx, self._server, self._claims, self._django)
+        self._sweep_timer.on_snapshot(findings.snapshot)
+        return findings
+
+    def _follow_probe(self, tx: TaskTransaction, findings: Findings) -> Queries[object]:
+        """Act on the findings, and return the queries that are left of the sweep. They go with the commit."""
+        self._due_timer.on_scanned(findings.due_at)
+        if findings.first_unchecked is not None:
+            self._settler.on_unchecked(findings.first_unchecked)
+        parts = []
+        if findings.has_ready_tasks:
+            parts.append(self._lanes.scan(tx))
+        if findings.has_schedules:
+            parts.append(correct_schedules(tx, self._server))
+        return together(*parts)
 
     def _suspect_sessions(self, tx: TaskTransaction) -> Queries[list[Row]]:
         if tx.dialect != "postgresql":
@@ -642,7 +682,10 @@ class Dispatcher:
         self._sweep_timer.schedule_next(began_at, self._heartbeat_at)
 
     def _search_table(self, tx: TaskTransaction) -> Queries[None]:
-        """Find all work without relying on notices. The first round trip only reads, and usually is the only one."""
+        """Find all work without relying on notices. The first round trip only reads, and usually is the only one.
+
+        Every search here needs a counterpart in `probe`.
+        """
         has_recovered, _ = yield from together(self._recover_tasks(tx), self._find_work(tx))
         if has_recovered:
             yield from self._find_work(tx)

@@ -57,6 +57,8 @@ class Inbox:
         self._dispatcher = dispatcher
         self._peers = [dispatcher]
         """The dispatchers that run the same functions, including this one, in the same order for all of them."""
+        self._position = 0
+        """The index of this dispatcher in `_peers`."""
         self._busy: set[str] = set()
         self._announced_status = notices.IDLE
         self._is_listening = False
@@ -78,7 +80,7 @@ class Inbox:
         peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
         if self._dispatcher in self._busy and set(peers).difference(self._peers):
             self.repeat_status()  # a new dispatcher takes all the others for idle
-        self._peers = peers
+        self._peers, self._position = peers, peers.index(self._dispatcher)
         self._busy &= dispatchers.keys()
         self.is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
         self._wave_ns = max(MIN_WAVE_NS, RECEIPT_ROUND_TRIPS * round_trip_ns)
@@ -141,6 +143,8 @@ class Inbox:
         if len(self._peers) <= MAX_EAGER_DISPATCHERS:
             return 0
         first = crc32(text.encode()) % len(self._peers)
+        if not self._busy:
+            return ((self._position - first) % len(self._peers)).bit_length()
         ranked = self._peers[first:] + self._peers[:first]
         idle = [peer for peer in ranked if peer not in self._busy]
         if self._dispatcher in idle:

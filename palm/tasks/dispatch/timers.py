@@ -48,6 +48,10 @@ class DueTimer:
         self.due_at = min(self.due_at, due_at)
         self._since = min(self._since, due_at)
 
+    def on_scanned(self, due_at: float) -> None:
+        """Take the result of `next_due` for the whole table."""
+        self.due_at, self._since = due_at, 0.0
+
     def fire(self, tx: TaskTransaction) -> None:
         """Start what is due, if anything is."""
         if self.due_at > tx.now:

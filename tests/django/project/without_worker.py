@@ -93,7 +93,14 @@ def test_result_that_is_read_back_equals_the_one_from_enqueue(args, kwargs, usin
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [({"rate": 10}, "50/s"), ({"retrys": 1}, "'retries'"), ({"timeout": 0}, "above 0"), ({"key": "a"}, "using")],
+    [
+        ({"rate": 10}, "50/s"),
+        ({"retrys": 1}, "'retries'"),
+        ({"timeout": 0}, "above 0"),
+        ({"key": "a"}, "using"),
+        ({"prefetch": timedelta(seconds=2)}, "up to 1"),
+        ({"prefetch": 0.5, "at_most_once": True}, "only one"),
+    ],
 )
 def test_decorator_refuses_a_wrong_option(options, message):
     with pytest.raises(InvalidTask, match=message):
