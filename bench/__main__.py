@@ -31,7 +31,7 @@ SUBJECTS = {
         *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
         *("many_clients", "queued_calls"),
     ),
-    "capacity": ("worker_costs", "large_cluster", "sim_rate", "predict"),
+    "capacity": ("worker_costs", "many_workers", "large_cluster", "sim_rate", "predict"),
 }
 """The benchmarks of each package. Each is a module whose function `measure` returns a `Figure` or yields several."""
 
@@ -50,7 +50,7 @@ SLOW = (
         "table_ordinary",
         "bucket_tables",
     ),
-    *("shared_server", "scale_out", "overload", "sick_worker", "queued_calls"),
+    *("shared_server", "scale_out", "overload", "sick_worker", "queued_calls", "many_workers"),
 )
 """The benchmarks that have one round by default, because it takes most of a minute."""
 

@@ -74,7 +74,9 @@ ROWS = {
     "distant_one_slot_20ms": Row("distant_tasks", "Tasks of 100 ms in one slot, database 20 ms away"),
     "distant_eight_slots_20ms": Row("distant_tasks", "Tasks of 10 ms in eight slots, database 20 ms away"),
     "distant_functions_20ms": Row("distant_tasks", "Tasks of 100 ms for 20 functions, database 20 ms away"),
+    "distant_one_slot_40ms": Row("distant_tasks", "Tasks of 100 ms in one slot, database 40 ms away"),
     "distant_eight_slots_40ms": Row("distant_tasks", "Tasks of 10 ms in eight slots, database 40 ms away"),
+    "distant_functions_40ms": Row("distant_tasks", "Tasks of 100 ms for 20 functions, database 40 ms away"),
     "serving": Row("serving", "A sleeping model, 64 connections"),
     "serving_latency": Row("serving", "Its median latency, one connection"),
     "serving_minilm": Row("serving_minilm", "MiniLM, 64 connections"),
@@ -98,6 +100,8 @@ ROWS = {
     "many_clients_p50": Row("many_clients", "Median latency of a 0.2 s function at 70% load"),
     "many_clients_p99": Row("many_clients", "The p99 latency of the same calls"),
     "queued_calls_p99": Row("queued_calls", "The p99 latency with 12 real clients and 12 workers"),
+    "many_workers_time": Row("many_workers", "Time of a job on 200 real workers"),
+    "many_workers_cpu": Row("many_workers", "CPU time to distribute each of its messages"),
 }
 
 HEADLINES = {

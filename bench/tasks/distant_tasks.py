@@ -1,6 +1,6 @@
 """The rate at which one worker runs a backlog of sleeping tasks, with PostgreSQL 2 to 40 ms away, beside PgQueuer.
 
-The database and PgQueuer are set up as in `postgres_tasks`.
+PALM runs with its default and with `prefetch`. The database and PgQueuer are set up as in `postgres_tasks`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from bench.harness.processes import Fleet, first_line, journal_folder
 from bench.tasks.postgres_tasks import execute, start_postgres
 
 ROUND_TRIPS_MS = 2, 20, 40
+PREFETCH_S = 0.5
+PREFETCHING = f"PALM with `prefetch={PREFETCH_S}`"
+PREFETCHING_SHARE_OF_PGQUEUER = 0.95
 WARM_UP_S = 0.5
 MEASURED_S = 2.0
 """The interval of PALM's heartbeats and sweeps, so that each round includes their cost."""
@@ -65,20 +68,23 @@ class Setup(NamedTuple):
         database = f"round_{uuid4().hex}"
         near, distant = f"{self.near}/{database}", f"{self.distant}/{database}"
         execute(f"{self.near}/postgres", f"CREATE DATABASE {database}")
-        if system == "PALM":
+        if system in ("PALM", PREFETCHING):
             _fill_palm(near, self.etcd, workload)
             command = ["palm", "run", "bench.tasks.distant_workers:Work", "--etcd", self.etcd, "--journal", distant]
         else:
             asyncio.run(_fill_pgqueuer(near, workload))
             command = ["bench.harness.child", "bench.tasks.distant_workers:work_pgqueuer", json.dumps({"url": distant})]
         execute(near, "ANALYZE")
-        settings = json.dumps([workload.functions, workload.slots, workload.sleep_s, WARM_UP_S, self.measured_s])
+        prefetch_s = PREFETCH_S if system == PREFETCHING else None
+        settings = json.dumps(
+            [workload.functions, workload.slots, workload.sleep_s, WARM_UP_S, self.measured_s, prefetch_s]
+        )
         with Fleet() as fleet:
             return float(first_line(fleet.start("-m", *command, BENCH_WORKLOAD=settings)))
 
 
 def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
-    systems = ["PALM", *["PgQueuer"] * is_installed("PgQueuer", "pgqueuer", "asyncpg", "uvloop")]
+    systems = ["PALM", PREFETCHING, *["PgQueuer"] * is_installed("PgQueuer", "pgqueuer", "asyncpg", "uvloop")]
     with journal_folder() as folder, Fleet() as fleet:
         near, etcd = start_postgres(fleet, Path(folder)), fleet.registry()
         for round_trip_ms in ROUND_TRIPS_MS:
@@ -90,6 +96,10 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
                 rates = by_system(rounds, {system: partial(setup.rate_of, system, workload) for system in systems})
                 figure = f"distant_{name}_{round_trip_ms}ms"
                 yield among(figure, "tasks/s", rates, "PgQueuer", "at least", workload.share_of_pgqueuer)
+                rates["PALM"] = rates.pop(PREFETCHING)
+                yield among(
+                    f"{figure}_prefetch", "tasks/s", rates, "PgQueuer", "at least", PREFETCHING_SHARE_OF_PGQUEUER
+                )
 
 
 def _fill_palm(url: str, etcd: str, workload: Workload) -> None:

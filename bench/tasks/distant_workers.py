@@ -11,7 +11,7 @@ from typing import Any
 
 import palm
 
-FUNCTIONS, SLOTS, SLEEP_S, WARM_UP_S, MEASURED_S = json.loads(os.environ["BENCH_WORKLOAD"])
+FUNCTIONS, SLOTS, SLEEP_S, WARM_UP_S, MEASURED_S, PREFETCH_S = json.loads(os.environ["BENCH_WORKLOAD"])
 
 
 class Meter:
@@ -43,7 +43,7 @@ _meter = Meter()
 
 
 def _new_function() -> Any:
-    @palm.function(concurrency=SLOTS)
+    @palm.function(concurrency=SLOTS, prefetch=PREFETCH_S)
     async def run(self: Any, payload: bytes) -> bytes:
         await _meter.run_task(payload)
         return payload
