@@ -29,7 +29,7 @@ load:
     rate: 20/s
 script:
   - {id: die, when: {event: handling, server: inventory, nth: 10}, do: crash, who: that}
-  - {id: torn, at: 0s, do: point, name: charged, effect: crash}
+  - {id: torn, at: 0s, do: point, name: charged, effect: crash, for: 20s}
 expect:
   finally:
     - {check: exactly-once, job: main}

@@ -195,12 +195,13 @@ def test_real_addresses_are_mentioned_once_before_anything_starts(tmp_path, monk
     assert notices.count(".env file are real") == notices.count("is real: MAPS, RELAY;") == 1
 
 
-def test_check_sees_the_same_requests_keys_and_mail_in_both_worlds(tmp_path, monkeypatch):
+def test_check_sees_the_same_requests_keys_and_mail_in_both_worlds(tmp_path, monkeypatch, caplog):
     """The machine's HTTP proxy, here a closed port, does not get the requests."""
     with closing(Ports(1)) as closed:
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{closed.numbers[0]}")
         monkeypatch.setattr("urllib.request._opener", None)  # it keeps the proxies of its first use
         assert_holds_in_both_worlds(scenario(tmp_path, {}))
+    assert "mail.log" not in {record.name for record in caplog.records}
 
 
 def test_overlapping_outages_end_with_the_last_and_an_answer_keeps_its_delay(tmp_path):

@@ -43,9 +43,9 @@ class _Router:
 
     def __init__(self, applications: Mapping[Mount, Application]) -> None:
         loop = asyncio.get_running_loop()
-        in_thread = partial(loop.run_in_executor, ThreadPoolExecutor(MAX_WSGI_THREADS), call_wsgi)
+        self._threads = ThreadPoolExecutor(MAX_WSGI_THREADS)
         self._handlers: dict[Mount, Callable[[Mount, Request, _Response], Awaitable[None]]] = {
-            mount: Asgi(app, loop).call if is_asgi(app) else partial(in_thread, app)
+            mount: Asgi(app, loop).call if is_asgi(app) else partial(self._call_wsgi, app)
             for mount, app in applications.items()
         }
 
@@ -75,6 +75,9 @@ class _Router:
             response.status = 404
             response.write(f"no application is mounted at {request.path}".encode())
             response.finish()
+
+    async def _call_wsgi(self, app: Application, mount: Mount, request: Request, response: _Response) -> None:
+        await asyncio.wrap_future(self._threads.submit(call_wsgi, app, mount, request, response))
 
 
 async def _read_body(receive: Receive) -> bytes | None:

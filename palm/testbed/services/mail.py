@@ -18,7 +18,7 @@ from palm.sim.services.service import LOOPBACK
 from palm.sim.services.smtp import parse_mail
 
 # aiosmtpd logs a warning for each login, and a traceback for a client that is killed during a handshake.
-logging.getLogger("mail.log").addHandler(logging.NullHandler())
+logging.getLogger("mail.log").setLevel(logging.CRITICAL)
 
 
 def make_tls_context(bundle: Path, trusted: str | None) -> ssl.SSLContext:
