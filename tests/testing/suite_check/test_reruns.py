@@ -70,7 +70,7 @@ def test_each_function_gets_its_verdict_or_a_reason(tmp_path):
         **dict.fromkeys(["remind", "count_attempts", "buy_label"], "question: repeated effect"),
         **dict.fromkeys(["delete", "delete_async", "insert_once"], "question: different result"),
     }, found
-    assert found.summary == "9 errors, 7 questions. Checked 18 of 21 functions that wrote."
+    assert found.summary == "9 errors, 7 questions. Checked 19 of 22 functions that wrote."
     assert re.findall(r"not checked: billing\.(\w+): .* timing or memory", found.output) == ["check_out", "hurry"]
     assert "not checked: billing.survive: it made these writes only in a test with" in found.output
     assert re.findall("left out: 1 simulator test with (.*)", found.output) == [

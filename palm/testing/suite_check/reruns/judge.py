@@ -55,8 +55,18 @@ class Judge:
             run = self._with(fault)
             if problem := _why_useless(run, step):
                 self._result.gaps.append(problem)
+            elif fault.fault == "pause" and self._has_failed_bystander(run):
+                self._result.gaps.append("another message failed during a freeze, perhaps while waiting for a lock")
             elif (verdict := self._judge(run, fault)) is not None:
                 self._add(verdict)
+
+    def _has_failed_bystander(self, run: Rerun) -> bool:
+        """Whether another message raised a new exception during the freeze. Even a correct lock can time out."""
+        usual = {(call.function, call.error_types) for call in self._normal.calls.messages}
+        thawed_ns = run.copies[0].ended_ns or 0
+        others = (call for call in run.calls.messages if call not in run.copies and call.outcome == "raised")
+        unusual = (call for call in others if (call.function, call.error_types) not in usual)
+        return any((call.ended_ns or 0) < thawed_ns for call in unusual)
 
     def _add(self, verdict: Verdict) -> None:
         """Add a finding, unless it is an earlier one that another fault has provoked again."""

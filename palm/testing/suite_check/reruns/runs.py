@@ -32,8 +32,8 @@ from palm.testing.suite_check.reruns.changed_files import Changes, changes_undon
 from palm.testing.suite_check.reruns.statements import Statement, failed_statement
 from palm.testing.suite_check.results import NotChecked
 
-MAX_FREEZE_NS = 60 * NANOSECONDS
-"""Twice as long as it takes to redeliver the task of a frozen instance."""
+MAX_CALL_FREEZE_NS, MAX_TASK_FREEZE_NS = 12 * NANOSECONDS, 60 * NANOSECONDS
+"""How long a frozen instance waits for a second copy, which may be queued behind a message that needs its lock."""
 MAX_FINISH_S = 60
 """How long the functions that are running at the end of a test may continue."""
 QUIET_NS = 3 * NANOSECONDS
@@ -217,9 +217,9 @@ class _Observer:
         fault, call = self._run.variant.fault, step.execution
         if fault is None or fault.fault != "pause" or call is None:
             return
-        ends_ns = self._kernel.now + MAX_FREEZE_NS
         # A copy that takes longer is waiting for a lock of the frozen one.
         patience_ns = (self._subject.limits.longest_function_ns or 0) + NANOSECONDS
+        ends_ns = self._kernel.now + patience_ns + (MAX_TASK_FREEZE_NS if call.task_id else MAX_CALL_FREEZE_NS)
 
         def thaw_if_overtaken() -> None:
             now, copies = self._kernel.now, self._sim.timeline.copies_of(call)

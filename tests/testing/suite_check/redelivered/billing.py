@@ -119,6 +119,11 @@ class Billing(palm.RegisteredServer):
         post({"Idempotency-Key": self.message.id})
         self.store.increment("stamps")
 
+    def charge_under_lock(self, name: str) -> None:
+        with transaction() as db:
+            db.execute("REPLACE INTO entry (name) VALUES (?)", [name])
+            post({"Idempotency-Key": name})
+
     def add_to_cart(self, item: str) -> None:
         self.cart.append(item)
 

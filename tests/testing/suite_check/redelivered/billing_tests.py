@@ -113,6 +113,10 @@ def test_delete_async(sim, client):
     sim.complete(delete_both(sim.async_client()))
 
 
+def test_charges_that_wait_for_each_other(client):
+    list(client.map(["ann", "bob"], "billing.charge_under_lock"))
+
+
 def test_cart(client):
     client.call("billing.add_to_cart", "rope")
     client.call("billing.check_out", b"")
