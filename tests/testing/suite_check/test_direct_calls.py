@@ -95,9 +95,13 @@ def pack():
     if claim():
         finish()
 
-@queue.task(acks_late=True)
-def late_count():
-    count()
+class LateCount(celery.Task):
+    acks_late = True
+
+    def run(self):
+        count()
+
+late_count = queue.register_task(LateCount())
 
 @queue.task
 def early_count():
@@ -212,10 +216,10 @@ def test_only_a_celery_task_with_acks_late_is_killed_or_has_errors(tmp_path):
     checked = check_all(tmp_path, shop=CELERY, test_shop=CELERY_TESTS)
     assert titles(checked) == [
         "error: lost effect in shop.pack",
-        "error: race in shop.late_count",
+        "error: race in shop.LateCount",
         "question: lost effect in shop.mocked",
         "question: race in shop.early_count",
-        "question: repeated effect in shop.late_count",
+        "question: repeated effect in shop.LateCount",
     ], checked
     assert "1 of 1 endpoint and 5 of 5 functions that wrote (1 function only overlapped" in checked.summary
 

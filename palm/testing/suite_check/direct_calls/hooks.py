@@ -69,7 +69,7 @@ class FunctionHooks:
 
         def bind(kind: Any, app: Any) -> Any:
             run = inspect.getattr_static(kind, "run")
-            if kind.name and not kind.name.startswith("celery."):
+            if not str(getattr(run, "__module__", "")).startswith("celery."):  # a base class, or a built-in task
                 if isinstance(run, staticmethod):
                     kind.run = staticmethod(self._recorded(run.__func__, partial(_of_celery_name, app, kind.name)))
                 elif inspect.isfunction(run):
