@@ -29,12 +29,13 @@ _USE_KEY = (
 ADVICE = {
     LOST: "Make the writes and any enqueue in one transaction, or mark the work as done only after its last step, so "
     "that a second run finishes it. A lock must expire, and a run that finds it taken must retry.",
-    WRONG: _USE_KEY,
+    WRONG: f"{_USE_KEY} Writes that belong together need one transaction.",
     RACE: "Check and write in one step, with a unique constraint, a conditional write or a row lock. Give an outside "
     "request an idempotency key.",
     REPEATED: f"{_USE_KEY} If losing the effect is better than repeating it, use at_most_once.",
     FAILED: "Let a run that finds the work done succeed, and give the answer that the first would have given.",
 }
+_UNBLOCK = "A second run must get past what the first has left: let locks expire, and accept rows that already exist."
 _NOUNS = {"http": "request", "smtp": "mail", "journal": "enqueue", CALL: "call"}
 _PART_OF_PLACE = re.compile(r"(\w+ \w+://[^/]*)|[^/:?&=]+")
 
@@ -63,7 +64,8 @@ def finding_of(verdict: Verdict, function: str) -> Finding:
         sentences.append(f"The test then {failure}{f' at {location(run.failed_at.line)}' if run.failed_at else ''}.")
     facts = describe_difference(gap)[1:]
     heading = "Compared with the normal run:" if facts else "The data is the same as in the normal run."
-    lines = [*wrapped(sentences), heading, *facts, *wrapped([ADVICE[verdict.kind]])]
+    is_blocked = verdict.kind == WRONG and last.outcome != "returned"
+    lines = [*wrapped(sentences), heading, *facts, *wrapped([_UNBLOCK if is_blocked else ADVICE[verdict.kind]])]
     rank = 0 if verdict.is_error else len(ERRORS)
     return Finding(function, verdict.kind, verdict.is_error, rank, lines, _steps_of(run, redaction))
 
