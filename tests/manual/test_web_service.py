@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from tests.support import users_project
 from tests.support.forking_cluster import forking_cluster
 from tests.support.pages import DOCS, code_blocks, start
 from tests.support.tools import require
@@ -56,6 +57,18 @@ def test_double_charge_is_found_in_both_worlds(key, verdict, running, tmp_path):
     assert f"simulated {verdict}, real {verdict}" in output and "DIFFERS" not in output, output
     assert len(re.findall(r"\d+ charges for 40 orders", output)) == (2 if verdict == "broken" else 0), output
     assert output.count("each_order_is_mailed: passed") == 2, output
+
+
+@pytest.mark.parametrize(("key", "status"), [("receipt.id", 0), ("str(uuid.uuid4())", 1)])
+def test_ordinary_test_of_the_readme_finds_the_double_charge(key, status, tmp_path):
+    [quoted] = [block for language, block in code_blocks((DOCS.parent / "README.md").read_text()) if language == "py"]
+    assert quoted in (EXAMPLE / "test_payments.py").read_text()
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
+    server = tmp_path / "src/inventory/checkout.py"
+    server.write_text("import uuid\n" + server.read_text().replace('Key": receipt.id', f'Key": {key}'))
+    ended = users_project.command(tmp_path, "pytest --palm-check-all test_payments.py")
+    assert ended.returncode == status and "1 passed" in ended.stdout, ended.stdout
+    assert "Checked 1 of 1" in ended.stdout, ended.stdout
 
 
 def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
