@@ -28,6 +28,7 @@ def test_fixtures_that_request_sim_run_on_its_loop(
 
 
 CLEANING_TESTS = """
+import asyncio
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -55,11 +56,26 @@ async def used_tables(sim, engine, table, when):
     for name in tables:
         await execute(engine, f"DELETE FROM {name}")
 
+@pytest.fixture
+def web(sim):
+    return sim.serve_web(app)
+
+@pytest.fixture
+async def watchdog(sim):
+    timer = asyncio.create_task(asyncio.sleep(600))
+    yield
+    assert timer.cancel(), "the test took too long"
+
+@explore(budget_s=0.01, faults=["delay"])
+async def test_slow(sim, watchdog):
+    await asyncio.sleep(601)
+    await sim.serve_web(app).async_client().get("/")
+
 @pytest.mark.parametrize("when", ["always", "if used"])
 @pytest.mark.parametrize("table", ["items", "missing"])
 @explore(budget_s=0.01, faults=["delay"])
-async def test_request(sim, used_tables, table):
-    await sim.serve_web(app).async_client().get("/")
+async def test_request(web, used_tables, table):
+    await web.async_client().get("/")
     used_tables.append(table)
 """
 
@@ -67,5 +83,6 @@ async def test_request(sim, used_tables, table):
 def test_a_fixture_cleans_up_through_the_engine_of_another_and_its_own_errors_still_fail(tmp_path):
     (tmp_path / "test_cleaning.py").write_text(CLEANING_TESTS)
     ended = command(tmp_path, f"pytest {OPTIONS['auto']} --tb=line")
-    assert "2 failed, 2 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "3 failed, 2 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "the test took too long" in ended.stdout, ended.stdout
     assert "no such table: missing" in ended.stdout and "ERROR" not in ended.stdout, ended.stdout
