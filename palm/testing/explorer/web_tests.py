@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -18,7 +19,7 @@ _METHOD = "serve_web"
 _APPLICATION_PARAMETERS = ("app", "application", "asgi_app", "wsgi_app")
 _IMPLICIT_METHODS = ("__", "setup", "asyncsetup")
 """The prefixes of the methods that can run before a test although no code names them, in lower case."""
-_UNCERTAIN_NAMES = frozenset({"getattr", "getfixturevalue", "scale"})
+_UNCERTAIN_NAMES = frozenset({"getfixturevalue", "inject", "restart", "scale"})
 """With these functions, a test may start processes that its calls of `serve_web` do not show."""
 
 
@@ -45,7 +46,7 @@ def _code_without_siblings(test_code: Sequence[object]) -> list[CodeType]:
     members = [item for kind in classes for item in vars(kind).items()]
     used = {name for name, _ in members if name.lower().startswith(_IMPLICIT_METHODS)}
     while True:
-        helpers = [member for name, member in members if name in used]
+        helpers = [_without_property(member) for name, member in members if name in used]
         reached = list(reachable_code([*test_code, *helpers], skipped=classes))
         named = {name for code in reached for name in names_in(code).used}
         if named <= used:
@@ -53,9 +54,17 @@ def _code_without_siblings(test_code: Sequence[object]) -> list[CodeType]:
         used |= named
 
 
+def _without_property(member: Any) -> object:
+    if type(member) is cached_property:
+        return member.func
+    return member.fget if type(member) is property else member
+
+
 def _certainly_serves_one_process(reached: list[CodeType]) -> bool:
+    if any(_UNCERTAIN_NAMES & names_in(code).used for code in reached):
+        return False
     test_files = {code.co_filename for code in [*reached[:1], *filter(_mentions_serve_web, reached)]}
-    if any(_UNCERTAIN_NAMES & names_in(code).used for code in reached if code.co_filename in test_files):
+    if any(_may_call_unseen_helper(code) for code in reached if code.co_filename in test_files):
         return False
     nodes = _nodes_of_callers(reached)
     calls = _calls_among(nodes)
@@ -66,6 +75,17 @@ def _certainly_serves_one_process(reached: list[CodeType]) -> bool:
         return False
     # A simulation accepts each name once, so it does not matter how often these calls run.
     return len(set(map(_served_name, calls))) == 1
+
+
+def _may_call_unseen_helper(code: CodeType) -> bool:
+    """Whether a function may pass `sim` to a helper that it looks up or imports only when it runs."""
+    if "getattr" in names_in(code).used:
+        return True
+    nodes = list(_nodes_of(code))
+    arguments = [argument for node in nodes if isinstance(node, ast.Call) for argument in node.args]
+    arguments += [node.value for node in nodes if isinstance(node, ast.keyword)]
+    has_import = any(isinstance(node, ast.Import | ast.ImportFrom) for node in nodes)
+    return has_import and "sim" in map(_head_of, arguments)
 
 
 def _served_name(call: ast.Call) -> object:

@@ -36,6 +36,10 @@ class Base:
     def serve_two(self, sim):
         sim.serve_web(print, name="pair", instances=2)
 
+    @property
+    def admin(self):
+        return self.sim.serve_web(print, name="admin")
+
 
 class Siblings(Base):
     def one_by_default(self, sim):
@@ -70,6 +74,25 @@ class Siblings(Base):
         sim.serve_web(print)
         getattr(self, helper)(sim)
 
+    def one_with_an_imported_application(self, sim):
+        from wsgiref.simple_server import demo_app
+
+        sim.serve_web(demo_app)
+
+    def more_through_an_imported_helper(self, sim):
+        from helpers import serve_admin
+
+        sim.serve_web(print)
+        serve_admin(sim)
+
+    def more_through_a_property(self, sim):
+        sim.serve_web(print)
+        self.admin.client()
+
+    def more_by_a_restart(self, sim):
+        sim.serve_web(print)
+        sim.restart("web[0]")
+
     def more_by_scaling(self, sim):
         sim.serve_web(print)
         sim.scale("web", 2)
@@ -82,3 +105,8 @@ def test_siblings_are_ignored_only_if_the_test_certainly_serves_one_process(name
 
 def test_fixtures_count_as_part_of_the_test():
     assert not serves_one_plain_process([Siblings.one_by_default, Siblings, Siblings().serve_two])
+
+
+def test_a_fixture_in_another_file_may_add_processes(tmp_path):
+    fixture = eval(compile("lambda sim: sim.scale('web', 2)", tmp_path / "conftest.py", "eval"))
+    assert not serves_one_plain_process([Siblings.one_by_default, Siblings, fixture])
