@@ -98,6 +98,10 @@ def advice_for(verdict: Verdict, race: Race | None) -> str:
     if race_sentences(verdict.run.timeline.executions, []):  # which describe a deadlock
         return "Lock rows in the same order in every request."
     flaw = "" if race is None else _flaw_of_lock(verdict, race, words)
+    if verdict.is_locked_out and _begins_immediately(verdict):
+        return (
+            "One request gave up waiting for SQLite's write lock. Raise the connection's `timeout`, or commit sooner."
+        )
     if verdict.is_locked_out:
         return (
             f"{flaw} SQLite says `database is locked` if two transactions read and then write. If production uses "
@@ -115,7 +119,7 @@ def _words_for(verdict: Verdict) -> _Words:
             return words
     if any("/sqlalchemy/" in line.file for step in writes for line in step.stack):
         return _SQLALCHEMY
-    if any(step.description.upper().startswith("BEGIN IMMEDIATE") for step in verdict.run.statements(0)):
+    if _begins_immediately(verdict):
         return _SQL._replace(lock="by moving the read into the transaction that writes")
     return _SQLITE if any(step.kind == "sqlite" for step in writes) else _SQL
 
@@ -125,6 +129,12 @@ def describe_lock(lock: Lock) -> str:
         f"Both took the lock `{lock.name}` at {cite(lock.step)}, but {lock.reason}. With a working lock, this race "
         "did not occur. Does the lock work across processes in production?"
     )
+
+
+def _begins_immediately(verdict: Verdict) -> bool:
+    sent = (step.description.upper() for step in verdict.run.timeline.steps if step.kind == "sqlite")
+    begins = [sql for sql in sent if sql.startswith("BEGIN")]
+    return bool(begins) and all("IMMEDIATE" in sql or "EXCLUSIVE" in sql for sql in begins)
 
 
 def _ask_about_lock(lock: Lock, words: _Words) -> str:

@@ -97,10 +97,13 @@ def _describe_last_step(call: Execution) -> str:
 def _describe_kill(verdict: Verdict) -> list[str]:
     run = verdict.run
     assert run.fault_step is not None, "nothing is lost without the kill"
+    result = (
+        "left rows that neither one request nor two give" if verdict.difference.extra else "did not complete the work"
+    )
     places = filter(None, (cite(run.fault_step), describe_stack(run.fault_step.lines[:-1])))
     return [
         f"The process was killed right after the commit at {', called from '.join(places)}.",
-        f"The same request, sent again, got {_answer(run.answers[1])} and did not complete the work.",
+        f"The same request, sent again, got {_answer(run.answers[1])} and {result}.",
     ]
 
 
