@@ -37,9 +37,9 @@ def function_of(code: CodeRef) -> Callable[[Any], object]:
 def fake_of(code: CodeRef) -> Callable[..., object]:
     """Load a fake's web application. The run's checks and programs share its module, and the user's that it imports."""
     shared = fakes.start_sharing()
-    shared.replace_copies()
+    shared.replace_copies(shared.modules)
     if code.module is None:
-        return load_fake(code.file, code.class_name, shared)
+        return load_fake(code.file, code.class_name)
     application = _import_in_sandbox(code.module, code.class_name, 0)
     for name in loaded_with([code.module]):
         shared.add(sys.modules[name])

@@ -12,6 +12,7 @@ from email.message import EmailMessage
 from functools import partial
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
+from palm.scenario import fake_copies
 from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
@@ -24,6 +25,7 @@ from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
+from palm.sim.user_code import fakes
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
 from palm.sim.user_code.filesystem.run_folder import create_run_folder
 from palm.sim.user_code.patching.patches import set_environment_variables
@@ -80,7 +82,8 @@ def start_services(scenario: Scenario, world: World) -> dict[str, list[EmailMess
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                service = services.add_http(block.url, fake_of(block.run))
+                with fake_copies.loading(block.run, scenario, fakes.start_sharing()):
+                    service = services.add_http(block.url, fake_of(block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
             raise ScenarioError(f"{position}: {error}") from error

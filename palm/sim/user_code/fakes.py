@@ -7,16 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+from palm.sim.host import Host
 from palm.sim.libraries.sqlalchemy.engines import engine_class, with_own_pool
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.cached_connections import CachedConnections
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.patches import Patches, patched
 from palm.sim.user_code.shared_modules import SharedModules
+from palm.sim.user_code.source_names import imported_files
 
 
 @dataclass
@@ -24,6 +27,10 @@ class _State:
     shared: SharedModules | None = None
     is_exposed: bool = False
     is_loading_copies: bool = False
+    from_files: list[ModuleType] = field(default_factory=list)
+    """The modules of the fakes that the scenario names as files. No server uses these."""
+    late_imports: set[Path] = field(default_factory=set)
+    """The files that the fakes' functions may import while they run."""
 
 
 _state = _State()
@@ -38,6 +45,12 @@ def start_sharing() -> SharedModules:
     return _state.shared
 
 
+def add_file(module: ModuleType) -> None:
+    """Share a fake's file, or a neighbour that it has imported."""
+    start_sharing().add(module)
+    _state.from_files.append(module)
+
+
 def module_of(path: Path) -> ModuleType | None:
     """Return the fakes' module of a file, if they have loaded it."""
     return None if _state.shared is None else _state.shared.find(path)
@@ -46,7 +59,8 @@ def module_of(path: Path) -> ModuleType | None:
 def expose() -> None:
     """Make later imports get the fakes' modules, even if a server has imported the same files."""
     if _state.shared is not None:
-        _state.shared.replace_copies()
+        _share_late_imports()
+        _state.shared.replace_copies(_state.shared.modules)
         _state.is_exposed = True
 
 
@@ -55,21 +69,57 @@ def hidden() -> Iterator[None]:
     """Let the `with` block import its own copies of the fakes' files."""
     with patched(_state, "is_loading_copies", True):
         yield
+    _share_late_imports()
     if _state.is_exposed:  # a running program may import a fake later
         expose()
 
 
+def finish_loading() -> None:
+    """Prepare the fakes' modules for the run, once the fakes and the servers have been loaded."""
+    if _state.shared is None:
+        return
+    _state.late_imports = imported_files(_state.shared.modules, only_late=True)
+    _share_late_imports()
+    sandbox.at_end(sandbox.add_application(_Switch(_state.shared, CachedConnections(_state.from_files))))
+
+
 def separate_pools() -> None:
     """Keep a program's connections, which close when it exits, out of the engines in the fakes' modules."""
-
-    def find_owner() -> object:
-        process = current_process()
-        return None if process is None or process.state.is_server else process
-
     if _state.shared is not None:
         patches = Patches()
-        patches.wrap(engine_class(), "raw_connection", partial(with_own_pool, find_owner))
+        patches.wrap(engine_class(), "raw_connection", partial(with_own_pool, _fake_or_program))
         sandbox.at_end(patches.restore)
+
+
+@dataclass(eq=False)
+class _Switch:
+    """Gives the code that runs next its own view of the fakes' modules. Implements `sandbox.SwitchedState`."""
+
+    shared: SharedModules
+    connections: CachedConnections
+
+    def fork(self, process: object) -> None:
+        """Do nothing, because servers have their own copies of the modules."""
+
+    def switch_to(self, process: object) -> None:
+        if process is None:
+            return
+        wants_own = _state.is_loading_copies or (isinstance(process, Host) and process.state.is_server)
+        self.shared.switch_copies(wants_own=wants_own)
+        if not wants_own:
+            self.connections.switch_to(process)
+
+
+def _share_late_imports() -> None:
+    """An import in a request handler gets whichever copy is cached, so share the first one and keep it cached."""
+    if _state.shared is not None and _state.late_imports:
+        _state.shared.add_loaded(_state.late_imports)
+        _state.shared.replace_copies(_state.late_imports)
+
+
+def _fake_or_program() -> object:
+    process = current_process()
+    return None if process is None or process.state.is_server else process
 
 
 def _wants_own_copy() -> bool:
@@ -79,3 +129,4 @@ def _wants_own_copy() -> bool:
 
 def _forget() -> None:
     _state.shared, _state.is_exposed = None, False
+    _state.from_files, _state.late_imports = [], set()

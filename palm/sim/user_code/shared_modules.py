@@ -6,9 +6,9 @@ Modules are identified by their files, because one file can be named as `fakes/b
 
 from __future__ import annotations
 
-import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from palm.sim.user_code.patching.imports import spec_after
+from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.user_files import is_user_file
 
 
@@ -27,32 +28,52 @@ class SharedModules(MetaPathFinder):
 
     def __init__(self, wants_own_copy: Callable[[], bool] = lambda: False) -> None:
         self._wants_own_copy = wants_own_copy
-        self._by_file: dict[str, ModuleType] = {}
-        self._replaced: list[tuple[dict[str, Any], str, ModuleType]] = []
+        self._is_suspended = False
+        self.modules: dict[Path, ModuleType] = {}
+        self._replaced: list[tuple[dict[str, Any], str, ModuleType, ModuleType]] = []
         self._aliases: dict[str, ModuleType] = {}
         sys.meta_path.insert(0, self)
 
     def add(self, module: ModuleType) -> None:
         """Share a module, unless another copy of its file is already shared."""
         if file := file_of(module):
-            self._by_file.setdefault(os.path.realpath(file), module)
+            self.modules.setdefault(Path(file).resolve(), module)
 
     def find(self, file: Path | str) -> ModuleType | None:
-        return self._by_file.get(os.path.realpath(file))
+        return None if self._is_suspended else self.modules.get(Path(file).resolve())
 
-    def replace_copies(self) -> None:
+    def add_loaded(self, files: Collection[Path]) -> None:
+        """Share the modules of these files that Python has cached, whoever imported them."""
+        for _, _, module in self._cached_modules(files):
+            self.add(module)
+
+    @contextmanager
+    def suspended(self, files: Collection[Path]) -> Iterator[None]:
+        """Make the `with` block execute these shared files again, for a fake that needs its own copy."""
+        for cache, name, _ in self._cached_modules(files):
+            if cache is sys.modules:
+                del cache[name]
+        with patched(self, "_is_suspended", True):
+            yield
+
+    def replace_copies(self, files: Collection[Path]) -> None:
         """Replace the other copies that Python has cached, since an import would get them without asking this hook."""
-        for cache, name, copy in self._cached_modules():
-            file = file_of(copy)
-            shared = self.find(file) if file and is_user_file(file) else None
+        for cache, name, copy in self._cached_modules(files):
+            shared = self.find(file_of(copy))
             if shared is not None and shared is not copy:
-                self._replaced.append((cache, name, copy))
+                self._replaced.append((cache, name, copy, shared))
                 cache[name] = shared
+
+    def switch_copies(self, *, wants_own: bool) -> None:
+        """Put back the copies that have been replaced, or replace them again."""
+        for cache, name, copy, shared in reversed(self._replaced):
+            if cache.get(name) in (copy, shared):
+                cache[name] = copy if wants_own else shared
 
     def close(self) -> None:
         """Stop sharing, so that no later import gets the state of this run."""
         sys.meta_path.remove(self)
-        for cache, name, copy in reversed(self._replaced):
+        for cache, name, copy, _ in reversed(self._replaced):
             if name in cache:
                 cache[name] = copy
         for name, module in self._aliases.items():
@@ -70,15 +91,21 @@ class SharedModules(MetaPathFinder):
             spec.loader = _Alias(shared)
         return spec
 
-    def _cached_modules(self) -> Iterator[tuple[dict[str, Any], str, ModuleType]]:
+    def _cached_modules(self, files: Collection[Path]) -> Iterator[tuple[dict[str, Any], str, ModuleType]]:
         """Yield the places that may hold a copy: `sys.modules`, and the package for `from fakes import bank`."""
-        stems = {Path(file.removesuffix("__init__.py")).stem for file in self._by_file}
+        stems = {file.parent.name if file.stem == "__init__" else file.stem for file in files}
+
+        def is_copy(module: object) -> bool:
+            file = file_of(module)
+            return bool(file) and is_user_file(file) and Path(file).resolve() in files
+
         for name, module in list(sys.modules.items()):
-            if name.rpartition(".")[2] in stems:
+            if name.rpartition(".")[2] in stems and is_copy(module):
                 yield sys.modules, name, module
             if type(module) is ModuleType and "__path__" in vars(module):
                 for stem in vars(module).keys() & stems:
-                    yield vars(module), stem, vars(module)[stem]
+                    if is_copy(vars(module)[stem]):
+                        yield vars(module), stem, vars(module)[stem]
 
 
 def file_of(module: object) -> str:

@@ -12,6 +12,7 @@ from types import ModuleType
 
 from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.loading.packages import name_in_package
+from palm.scenario import fake_copies
 from palm.scenario.checks.evaluate import evaluate_checks
 from palm.scenario.checks.verdict import CheckResult
 from palm.scenario.scenario import Scenario
@@ -36,8 +37,10 @@ def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
     for name, service in scenario.world.services.items():
         if service.run is None:
             continue
+        _share_loaded_modules()
         try:
-            applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run)
+            with fake_copies.loading(service.run, scenario, _shared()):
+                applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run)
         except (HarnessError, ScenarioError) as error:
             raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
     serve_in_background(applications)
@@ -47,10 +50,14 @@ def check_with_fakes(scenario: Scenario, history: History) -> list[CheckResult]:
     return evaluate_checks(scenario, history, _load)
 
 
-def _load(code: CodeRef) -> Callable[..., object]:
+def _share_loaded_modules() -> None:
     for module in list(sys.modules.values()):
         if _is_users(module):
             _shared().add(module)
+
+
+def _load(code: CodeRef) -> Callable[..., object]:
+    _share_loaded_modules()
     if code.module is not None:
         return import_from(code.module, code.class_name)
     return callable_in(_shared().find(code.file) or _execute(code.file), code.file, code.class_name)

@@ -81,6 +81,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
         use_simulated_clock(connection)
         connection.set_trace_callback(partial(_on_statement, connection._palm))
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
+        connection._palm.has_file = bool(path)
         connection._palm.is_temporary = bool(name_in_run_folder(path)) or file_backups.is_restored(path)
         return connection
 
@@ -93,6 +94,11 @@ def path_of(database: Any, is_uri: bool) -> str:
     if is_uri and name.startswith("file:"):
         name = "" if "mode=memory" in name else unquote(urlsplit(name).path)
     return "" if name in ("", ":memory:") else os.path.realpath(name)
+
+
+def has_file(connection: object) -> bool:
+    """Whether simulated code has opened this connection, to a database that is not in memory."""
+    return isinstance(connection, _Connection) and connection._palm.has_file
 
 
 def restart_transaction(connection: Any, openings: Iterable[str]) -> None:
@@ -146,6 +152,7 @@ class _State:
 
     def __init__(self) -> None:
         self.timeout_ns = 0
+        self.has_file = False
         self.is_temporary = False
         self.is_reported = False
         """Whether the statement that is running has been reported as an effect."""
