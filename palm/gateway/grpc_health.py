@@ -28,7 +28,10 @@ POLL_INTERVAL_S = 0.1
 """How often the statuses are computed again."""
 
 FIRST_STATUS_S = 0.8
-"""How long a probe waits for the registry's first answer. Kubernetes waits only one second for a probe."""
+"""How long a probe waits for the first answers of the registry and the instances. Kubernetes waits one second."""
+
+FIRST_REPORTS_NS = 2_000_000_000
+"""After this time, probes stop waiting for an instance that has not reported its health."""
 
 RECEIVE_SLOTS = 4
 """gRPC receives a whole message before it reveals the size, so each slot may cost the largest payload."""
@@ -49,6 +52,7 @@ class Health:
         self._changed = asyncio.Event()
         """Set and replaced whenever a status changes."""
         self._is_listed = asyncio.Event()
+        self._has_reports = asyncio.Event()
         self._is_stopping = False
         self._watches = 0
         self._receive_slots = _NewestFirstSlots(RECEIVE_SLOTS)
@@ -81,12 +85,15 @@ class Health:
                 directory.follow(server)
         with engine.inbox.open_query() as (number, reports):
             health = HealthReports(engine, servers, number, reports)
+            reports_due_at = engine.host.now() + FIRST_REPORTS_NS
             while True:
                 health.refresh()
                 if (statuses := self._current_statuses(health)) != self._statuses:
                     self._publish(statuses)
                 if all(map(directory.is_listed, servers)):
                     self._is_listed.set()
+                    if engine.host.now() >= reports_due_at or health.have_all_reported():
+                        self._has_reports.set()
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _is_connected(self) -> bool:
@@ -143,9 +150,12 @@ class Health:
     async def _requested_service(self, context: Context) -> str | None:
         """Receive the request, and return its service once that has a status, or None if it is unknown."""
         service = await self._receive_known_service(context)
-        if service is not None and self._statuses[service] != ServingStatus.SERVING and not self._is_listed.is_set():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._is_listed.wait(), FIRST_STATUS_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_STATUS_S):
+                if service in self._servers:
+                    await self._has_reports.wait()
+                elif service is not None and self._statuses[service] != ServingStatus.SERVING:
+                    await self._is_listed.wait()
         return service
 
     async def _receive_known_service(self, context: Context) -> str | None:

@@ -36,6 +36,10 @@ class HealthReports:
                 self._asked.add(instance.peer)
                 engine.host.transport.send(instance.peer, self._query)
 
+    def have_all_reported(self) -> bool:
+        instances = (instance for server in self._servers for instance in self._engine.directory.instances_of(server))
+        return all(instance.peer in self._reports for instance in instances if instance.monitoring)
+
     def is_healthy(self, instance: Instance) -> bool:
         """Whether the instance can run any of its functions, or has never reported its health."""
         report = self._reports.get(instance.peer)

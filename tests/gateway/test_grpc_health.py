@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import grpc
 import pytest
@@ -15,6 +16,7 @@ from grpc import StatusCode
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from palm.gateway import grpc_health
 from palm.gateway.grpc_health import MAX_WATCHES, RECEIVE_SLOTS
 from palm.gateway.instance_health import HealthReports
 from palm.wire.monitoring import InstanceReport
@@ -135,6 +137,30 @@ def test_service_needs_one_healthy_instance(served: Served, channel: grpc.Channe
 def test_instance_counts_unless_it_reports_that_no_function_can_run(report, is_healthy: bool) -> None:
     health = HealthReports(None, ["shop"], 1, {} if report is None else {"peer": report})
     assert health.is_healthy(SimpleNamespace(peer="peer", functions=("pay", "refund"))) == is_healthy
+
+
+@pytest.mark.parametrize("does_report", [True, False])
+@in_loop
+async def test_first_probe_waits_briefly_for_the_reports(does_report: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The engine is a stand-in, because a real report can take longer than that on a busy machine."""
+    monkeypatch.setattr(grpc_health, "FIRST_STATUS_S", 1_000)
+    instances, reports, engine = [SimpleNamespace(peer="peer", monitoring=True, draining=False)], {}, mock.MagicMock()
+    engine.host.now.return_value = 0
+    engine.directory.instances_of.return_value = instances
+    engine.inbox.open_query().__enter__.return_value = 1, reports
+    client = SimpleNamespace(connect=mock.AsyncMock(return_value=engine), known_instances=lambda server: instances)
+    health = grpc_health.Health(client, {"a.Shop": "shop"})
+    monkeypatch.setattr(health, "_receive_known_service", mock.AsyncMock(return_value="a.Shop"))
+    health.start()
+    probe = asyncio.create_task(health._check(None, None))
+    await asyncio.wait([probe], timeout=0.01)
+    if does_report:
+        reports["peer"] = InstanceReport(1, unhealthy="a check fails")
+    else:
+        engine.host.now.return_value = grpc_health.FIRST_REPORTS_NS
+    response = HealthCheckResponse.FromString(await asyncio.wait_for(probe, START_S))
+    health.stop()
+    assert response.status == (response.NOT_SERVING if does_report else response.SERVING)
 
 
 def test_service_whose_only_instance_is_draining_is_not_serving(
