@@ -1,6 +1,7 @@
 """`explore` holds a test that does not wait long enough for a task's redelivery, and excuses nothing else."""
 
 import asyncio
+import gc
 import os
 import sqlite3
 import time
@@ -128,6 +129,8 @@ READS = {
 
 @pytest.mark.parametrize("action", CHANGES | READS)
 def test_only_a_test_that_has_changed_nothing_is_held(session, action):
+    with Simulation() as earlier:
+        (earlier.folder / "old").write_text("")
     with Simulation() as sim:
         injector = Injector(sim, Plan.parse(AFTER_FIRST_WRITE), Limits(10), None)
         open_depot(sim)
@@ -135,6 +138,8 @@ def test_only_a_test_that_has_changed_nothing_is_held(session, action):
         client = sim.client()
         task = client.enqueue("depot.pack", b"", id="first")
         sim.run(2)
+        del earlier
+        gc.collect()  # the removal of its folder is not a change by this test
         assert injector.awaits_redelivery()
         (CHANGES | READS)[action](sim, client, task)
         assert injector.awaits_redelivery() == (action in READS)

@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 _SQL_WRITE = re.compile(r"(?i)\b(INSERT|REPLACE\s+INTO|(?<!FOR )(?<!KEY )UPDATE|DELETE|MERGE|TRUNCATE|DROP|ALTER)\b")
 
 count = 0
-"""It only grows, so compare two readings."""
+"""It is never reset, so compare two readings."""
 
 
 def note() -> None:
     global count
     count += 1
+
+
+@contextmanager
+def ignored() -> Iterator[None]:
+    global count
+    before = count
+    yield
+    count = before
 
 
 def note_sql(sql: str) -> None:

@@ -8,6 +8,8 @@ import tempfile
 import weakref
 from pathlib import Path
 
+from palm.sim.user_code import direct_writes
+
 _folders: set[str] = set()
 
 
@@ -31,4 +33,5 @@ def name_in_run_folder(path: str) -> str | None:
 def _remove(folder: str, pid: int) -> None:
     _folders.discard(folder)
     if os.getpid() == pid:  # a forked child must leave its parent's files
-        shutil.rmtree(folder, ignore_errors=True)
+        with direct_writes.ignored():  # the garbage collector may do this during a later test
+            shutil.rmtree(folder, ignore_errors=True)
