@@ -115,6 +115,7 @@ class Point(models.Model):
 """
 
 TASKS = """
+from django.core.mail import send_mail
 from django.db import transaction
 from club.models import Point
 from palm.django import task
@@ -122,7 +123,9 @@ from palm.django import task
 @task
 def reward(user):
     with transaction.atomic():
-        Point.objects.get_or_create(user=user)
+        _, is_new = Point.objects.get_or_create(user=user)
+    if is_new:
+        send_mail("Welcome", "", "club@example.com", [user])
 
 @task(takes_context=True)
 def reward_with_key(context, user):
@@ -170,8 +173,9 @@ def test_djangos_runner_checks_the_tasks_of_start_workers(tmp_path):
     done = forked.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=280)
     found = Checked(done.returncode, done.stderr + done.stdout)
     assert "error: race in club.tasks.reward (run by test_club.RewardTests.test_rewards)" in found.output, found
+    assert "error: lost effect in club.tasks.reward " in found.output and "sent no mail" in found.text
     assert "\nOK\n" in found.output and "partly" not in found.output
-    assert (found.status, found.summary) == (1, "1 error, 0 questions. Checked 3 of 3 functions that wrote.")
+    assert (found.status, found.summary) == (1, "2 errors, 0 questions. Checked 3 of 3 functions that wrote.")
 
 
 @pytest.mark.long

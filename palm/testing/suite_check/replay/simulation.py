@@ -27,6 +27,7 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.library_locks import simulated_library_locks
 from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
 from palm.sim.user_code.filesystem import sqlite as simulated_sqlite
+from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.patching.references import heap_listed_once, instances_of, related_modules
 from palm.sim.user_code.processes.mutable_parts import library_globals
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
@@ -55,7 +56,8 @@ from palm.testing.suite_check.sends.findings import SendRules
 def warm_up() -> None:
     """Fill the simulator's caches of the loaded modules, which takes seconds, so that each child need not."""
     import_module("palm.testing.web.transport")
-    with heap_listed_once(), simulated_library_locks(), Simulation():
+    unobserved = patched(Simulation, "palm_observer", None)  # or it would count among the simulations of a test
+    with unobserved, heap_listed_once(), simulated_library_locks(), Simulation():
         library_globals()
 
 

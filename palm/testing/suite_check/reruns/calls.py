@@ -49,7 +49,7 @@ def writes_of(call: Execution) -> list[Step]:
 
 def kill_steps(call: Execution) -> list[Step]:
     """Return the steps that make a write durable."""
-    writes, steps = set(writes_of(call)), []
+    writes, steps = set(writes_of(call)), list[Step]()
     uncommitted: list[Step] = []
     for step in (step for step in call.effects if step.writes):
         if step in writes:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from inspect import getmodule
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from palm.errors import HarnessError
 from palm.sim.cluster import ServerSpec
@@ -133,6 +134,11 @@ def outside_contact(sim: Simulation) -> str:
     return next((f"a server reached outside the simulation: {text}" for text in effects), "")
 
 
+def _django_outbox() -> list[Any]:
+    """Without `sim.smtp`, Django's tests keep their mail in memory."""
+    return list(getattr(sys.modules.get("django.core.mail"), "outbox", ()))
+
+
 class _Observer:
     """Implements `palm.testing.simulate.Observer` for one rerun."""
 
@@ -142,6 +148,7 @@ class _Observer:
         self._subject, self._modules, self._run, self._changes = subject, modules, run, changes
         self._created = self._held_until_ns = 0
         self._is_open = False
+        self._earlier_mails = _django_outbox()
 
     def on_create(self, sim: Simulation) -> None:
         sandbox.use_globals(self._modules.globals)  # the end of an earlier simulation has undone this
@@ -193,11 +200,16 @@ class _Observer:
         try:
             with closing(Inspector(sim)) as inspector:
                 files = data_files(sorted([*sim.folder.rglob("*"), *self._changes.paths]))
-                facts = [*read_data(sim, inspector, files), *self._read_tasks(inspector)]
+                facts = [*read_data(sim, inspector, files), *self._read_tasks(inspector), *self._read_outbox()]
             run.facts = without_folders(facts, [str(sim.folder), *self._changes.test_folders])
             self.problem = outside_contact(sim)
         except Exception as error:  # such as a locked database; it must not pass for a failure of the test
             self.problem = f"reading the state after its test failed with {type(error).__name__}"
+
+    def _read_outbox(self) -> Iterator[Fact]:
+        for mail in _django_outbox():
+            if mail not in self._earlier_mails:
+                yield Fact.of("mail", "", {"to": mail.recipients(), "subject": mail.subject, "text": mail.body})
 
     def _read_tasks(self, inspector: Inspector) -> Iterator[Fact]:
         calls = self._run.calls
