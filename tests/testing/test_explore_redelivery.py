@@ -5,11 +5,12 @@ import gc
 import os
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
 import palm
+from palm.sim.user_code import direct_writes
 from palm.testing import Simulation, explore
 from palm.testing.explorer.injector import Injector, Limits
 from palm.testing.explorer.plan import Plan
@@ -48,6 +49,10 @@ class Depot(palm.RegisteredServer):
 
     def cancel(self, _) -> None:
         sql("UPDATE parcel SET state = 'cancelled' WHERE state = 'packed'")
+
+    def cancel_if_packed(self, _) -> None:
+        if self.state(_) == "packed":
+            self.cancel(_)
 
     def state(self, _) -> str:
         return sql("SELECT state FROM parcel")[0][0]
@@ -111,6 +116,33 @@ def test_cancellation_that_meets_a_half_done_task_still_fails(session):
         explore_packing("pack", lambda client: Depot().cancel(b""), expected=b"cancelled")
 
 
+@pytest.mark.parametrize("is_call", [True, False])
+@pytest.mark.parametrize("asserts_first", [True, False])
+def test_cancellation_that_reads_first_is_excused_only_behind_an_assertion(session, is_call, asserts_first):
+    @explore
+    def test(sim):
+        open_depot(sim)
+        sim.serve(Depot, name="other")
+        client = sim.client()
+        run = (lambda name: client.call(f"other.{name}", b"")) if is_call else (lambda name: getattr(Depot(), name)(0))
+        client.enqueue("depot.pack", b"")
+        sim.run(2)
+        assert not asserts_first or "packed" in str(run("state"))
+        run("cancel_if_packed")
+        assert "cancelled" in str(run("state")), "wrong state"
+
+    with nullcontext() if asserts_first else pytest.raises(AssertionError, match="wrong state"):
+        test()
+    assert session.exploration.coverage.excused_runs == asserts_first
+
+
+@pytest.mark.parametrize("text", ["CALL cancel(1)", "COPY parcel FROM STDIN", "-- don't wait\nUPDATE t SET a = 'b'"])
+def test_other_forms_of_sql_count_as_writes(text):
+    before = direct_writes.count
+    direct_writes.note_sql(text)
+    assert direct_writes.count == before + 1
+
+
 CHANGES = {
     "call": lambda sim, client, task: client.call("other.cancel", b""),
     "enqueue": lambda sim, client, task: client.enqueue("depot.pack", b"", id=task.id),
@@ -120,6 +152,7 @@ CHANGES = {
     "file": lambda sim, client, task: (sim.folder / "stop").write_text("1"),
 }
 READS = {
+    "query with a keyword": lambda sim, client, task: sql("SELECT * FROM parcel WHERE state = 'delete'"),
     "reading call": lambda sim, client, task: client.call("other.state", b""),
     "reading the journal": lambda sim, client, task: list(client.tasks()),
     "reading the store": lambda sim, client, task: client.store("other").get("stop"),

@@ -3,18 +3,32 @@
 from __future__ import annotations
 
 import re
+import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from traceback import walk_stack
 
-_SQL_WRITE = re.compile(r"(?i)\b(INSERT|REPLACE\s+INTO|(?<!FOR )(?<!KEY )UPDATE|DELETE|MERGE|TRUNCATE|DROP|ALTER)\b")
+from palm.sim.user_code.user_files import is_palm_file, is_user_file
+
+_SQL_WRITE = re.compile(
+    r"(?i)\b(INSERT|REPLACE\s+INTO|(?<!FOR )(?<!KEY )UPDATE|DELETE|MERGE|TRUNCATE|DROP|ALTER)\b"
+    r"|^\s*(CALL|DO)\b|\bFROM\s+STDIN\b"
+)
+_TEXT_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+
+Line = tuple[str, int]
 
 count = 0
 """It is never reset, so compare two readings."""
+reading_lines, writing_lines = Counter[Line](), Counter[Line]()
+"""The number of SQL reads, and of all writes, that each line of a test function has caused."""
 
 
 def note() -> None:
     global count
     count += 1
+    writing_lines.update(_line_of_test())
 
 
 @contextmanager
@@ -27,5 +41,19 @@ def ignored() -> Iterator[None]:
 
 def note_sql(sql: str) -> None:
     """Count a statement if it changes data. A `COMMIT` does not count, because it also follows mere reads."""
-    if _SQL_WRITE.search(sql):
+    if _SQL_WRITE.search(_TEXT_OR_COMMENT.sub(" ", sql)):
         note()
+    else:
+        reading_lines.update(_line_of_test())
+
+
+def _line_of_test() -> list[Line]:
+    """Return the current line of the user's function that PALM has called, if there is one."""
+    found: list[Line] = []
+    for frame, number in walk_stack(sys._getframe()):
+        file = frame.f_code.co_filename
+        if is_user_file(file):
+            found = [(file, number)]
+        elif found and is_palm_file(file):
+            break
+    return found

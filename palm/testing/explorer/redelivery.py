@@ -6,7 +6,9 @@ would see a correct task half done.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from contextlib import closing
+from traceback import walk_tb
 
 from palm.errors import HarnessError, JournalError
 from palm.sim.kernel import FOREVER, NANOSECONDS
@@ -35,6 +37,8 @@ class Redelivery:
         if step.execution is not None and not step.is_in_background:
             self._interrupted.append(step.execution)
         self._fault_ns, self._direct_writes = self._kernel.now, direct_writes.count
+        self._reading_lines = direct_writes.reading_lines.copy()
+        self._writing_lines = direct_writes.writing_lines.copy()
         self._delay_ns: int | None = None
         self._waited_from_ns = FOREVER
 
@@ -89,6 +93,20 @@ class Redelivery:
 
     def has_test_changed_anything(self) -> bool:
         """Whether the test has written since the fault. A hold would keep that write from meeting a half-done task."""
+        return direct_writes.count != self._direct_writes or any(map(changes_data, self._steps_of_test()))
+
+    def reading_actions(self, error: BaseException) -> set[Hashable]:
+        """Return the test's calls since the fault, and its lines that ran a query and ended before `error`."""
+        failed = {(frame.f_code.co_filename, number) for frame, number in walk_tb(error.__traceback__)}
+        lines = (direct_writes.reading_lines - self._reading_lines).keys() - failed
+        return {*lines, *_calls_of(self._steps_of_test())}
+
+    def writing_actions(self) -> set[Hashable]:
+        """Return the test's calls and lines that have written since the fault."""
+        writes = list(filter(changes_data, self._steps_of_test()))
+        return {*(direct_writes.writing_lines - self._writing_lines), *_calls_of(writes)}
+
+    def _steps_of_test(self) -> list[Step]:
         sent_ns = min((job.at for job in self._sim.recording.jobs if job.at > self._fault_ns), default=FOREVER)
 
         def is_caused_by_test(step: Step) -> bool:
@@ -97,8 +115,11 @@ class Redelivery:
                 return step.instance == "program" or step.instance.startswith("client-")
             return not call.task_id and call.began_ns >= (sent_ns if call.request is None else self._fault_ns)
 
-        later = self._sim.timeline.steps[self._step.index + 1 :]
-        return direct_writes.count != self._direct_writes or any(map(is_caused_by_test, filter(changes_data, later)))
+        return list(filter(is_caused_by_test, self._sim.timeline.steps[self._step.index + 1 :]))
+
+
+def _calls_of(steps: list[Step]) -> set[tuple[str, str]]:
+    return {(call.function, call.payload) for step in steps if (call := step.execution) is not None}
 
 
 def changes_data(step: Step) -> bool:
