@@ -34,6 +34,7 @@ CONNECT = 'psycopg.connect(os.environ["OTHER"])'
 CACHES = {
     "global": f"kept = None\ndef db():\n    global kept\n    kept = kept or {CONNECT}\n    return kept",
     "function": f"@functools.cache\ndef db():\n    return {CONNECT}",
+    "wrapper": f"make = functools.cache(lambda: types.SimpleNamespace(db={CONNECT}))\ndb = lambda: make().db",
     "dict": f"kept = {{}}\ndef db():\n    kept[0] = kept.get(0) or {CONNECT}\n    return kept[0]",
     "class": f"class Db:\n    kept = None\ndef db():\n    Db.kept = Db.kept or {CONNECT}\n    return Db.kept",
     "object": f"class Db:\n    kept = functools.cached_property(lambda _: {CONNECT})\nit = Db()\ndb = lambda: it.kept",
@@ -66,6 +67,12 @@ def test_two_services_share_a_file_only_if_a_check_reads_its_variables(tmp_path,
         assert_holds_twice(two_fakes(tmp_path, second, check, check_file))
 
 
+def test_attribute_counts_as_a_variable_only_if_it_may_be_a_modules(tmp_path):
+    assert_holds_twice(two_fakes(tmp_path, "fake_bank.py:app", "request = []\n" + ASKS))
+    through_module = READS.replace("return len(paid)", "import fake_bank; return len(fake_bank.paid)")
+    assert_holds_twice(two_fakes(tmp_path, "fake_bank.py:app", through_module))
+
+
 @pytest.mark.parametrize("server", ["fake_bank.py", "payer.py", "payer"])
 @pytest.mark.parametrize("records", ["fake_bank", "go_between"])
 def test_check_sees_records_that_only_the_handler_imports(tmp_path, records, server):
@@ -87,7 +94,13 @@ def test_server_and_handler_each_import_their_own_copy_late(tmp_path):
 def test_fake_programs_and_check_each_cache_their_own_connection(tmp_path, cache):
     require("postgres")
     fake = FAKE.replace("    paid.", f"    {QUERY}\n    paid.")
-    source = "import functools, psycopg\npaid = []\n" + CACHES[cache] + fake + SERVER + CHECK.format(lazy_import=QUERY)
+    source = (
+        "import functools, psycopg, types\npaid = []\n"
+        + CACHES[cache]
+        + fake
+        + SERVER
+        + CHECK.format(lazy_import=QUERY)
+    )
     source += f"def main(client):\n    {QUERY}"
     programs = ", ".join(f'{{id: {id}, host: edge, run: "bank.py:main"}}' for id in ("a", "b"))
     read = scenario(tmp_path, "bank.py", "bank.py", ["bank.py"], f"programs: [{programs}]", {"bank.py": source})

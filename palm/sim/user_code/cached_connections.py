@@ -113,6 +113,14 @@ def _variables_of(holder: Any) -> _Variables:
 
 
 def _is_connection(value: object) -> bool:
+    """Whether a value is a connection, or a wrapper that has nothing else in which it could keep records."""
+    if _is_client(value):
+        return True
+    held = [item for item in getattr(value, "__dict__", {}).values() if not isinstance(item, str)]
+    return bool(held) and all(map(_is_client, held))
+
+
+def _is_client(value: object) -> bool:
     if issubclass(type(value), sqlite3.Connection):
         return has_file(value)  # a database in memory may hold the fake's records
     return package_of(type(value)) in _CLIENT_PACKAGES and hasattr(value, "close")

@@ -6,6 +6,7 @@ The answers may include too much. They miss only what is computed, such as `impo
 from __future__ import annotations
 
 import ast
+import dis
 import os
 import sys
 from collections.abc import Collection, Iterator
@@ -69,6 +70,17 @@ def imported_files(files: Collection[Path], near: Collection[Path] = (), *, only
 def names_in(code: CodeType) -> set[str]:
     """Return the global variables and attributes that code uses, with those of its nested functions."""
     return set(code.co_names).union(*(names_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+
+
+def globals_in(code: CodeType) -> set[str]:
+    """Do as `names_in` does, but leave out attributes. An import statement counts as a use of `__import__`."""
+    names = set[str]().union(*(globals_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            names.add("__import__")
+        elif instruction.opname.endswith(("_GLOBAL", "_NAME")):
+            names.add(instruction.argval)
+    return names
 
 
 @lru_cache(maxsize=4096)
