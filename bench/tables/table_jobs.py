@@ -19,6 +19,7 @@ from bench.tables.table_data import ROWS, Parcels
 
 POOL = "tuned pool"
 DEFAULT_CHUNK = "PALM with the default chunk"
+DEFAULT_CHUNK_TIMES_DAFT = 1.3
 
 
 class Setup:
@@ -102,4 +103,5 @@ def compare(workload: str, share_of_daft: float, *, smoke: bool, rounds: int) ->
     yield without_target(f"{name}_ceiling", "workers", [job.ceiling for job in direct])
     if workload == "wide":
         yield among(f"{name}_pool", "s", seconds, POOL, "at most", 1.15)
-        yield among(f"{name}_default", "s", seconds | {"PALM": default_seconds}, "Daft", "at most", share_of_daft)
+        default_and_peers = seconds | {"PALM": default_seconds}
+        yield among(f"{name}_default", "s", default_and_peers, "Daft", "at most", DEFAULT_CHUNK_TIMES_DAFT)

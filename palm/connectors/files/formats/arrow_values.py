@@ -6,6 +6,7 @@ must end at the same row in every process. Import this module only after `import
 
 from __future__ import annotations
 
+import math
 import zlib
 from functools import reduce
 from typing import Any, Iterable
@@ -18,11 +19,47 @@ _LARGE_ODD_NUMBER = 0x9E3779B97F4A7C15
 _BINARY = pyarrow.large_binary()
 
 
-def row_sizes(columns: Iterable[tuple[str, Any]], *, as_json: bool = False) -> Any:
+class BatchSizes:
+    """Measures record batches with the schema of `first`. Their columns of a fixed size are examined only once."""
+
+    def __init__(self, first: Any, *, as_json: bool) -> None:
+        self._as_json = as_json
+        self._varying: dict[int, str] = {}
+        fixed = []
+        for index, field in enumerate(first.schema):
+            if _has_fixed_size(field.type):
+                fixed.append((field.name, first[index]))
+            else:
+                self._varying[index] = field.name
+        self._fixed_bytes: int = row_sizes(fixed, as_json=as_json)
+        self._has_bound = not as_json and all(_is_stored_in_full(first[index].type) for index in self._varying)
+
+    def row_sizes(self, batch: Any) -> Any:
+        columns = [(name, batch[index]) for index, name in self._varying.items()]
+        return row_sizes(columns, as_json=self._as_json, constant=self._fixed_bytes)
+
+    def upper_bound(self, batch: Any) -> float:
+        """Return at least the sum of `row_sizes`, without looking at each row. It is infinite for some types."""
+        if not self._has_bound:
+            return math.inf
+        varying_bytes: int = sum(batch[index].nbytes for index in self._varying)
+        return self._fixed_bytes * len(batch) + varying_bytes
+
+
+def _is_stored_in_full(arrow_type: Any) -> bool:
+    """Whether Arrow's format gives every value its own bytes. A boolean is one bit, and dictionaries share values."""
+    if types.is_struct(arrow_type):
+        return all(_is_stored_in_full(field.type) for field in arrow_type)
+    if types.is_list(arrow_type) or types.is_large_list(arrow_type) or types.is_fixed_size_list(arrow_type):
+        return _is_stored_in_full(arrow_type.value_type)
+    return _is_number(arrow_type) or arrow_type in (pyarrow.string(), pyarrow.large_string(), pyarrow.binary(), _BINARY)
+
+
+def row_sizes(columns: Iterable[tuple[str, Any]], *, as_json: bool = False, constant: int = 0) -> Any:
     """Return about how many bytes each row of these named columns takes, in memory or as JSON: an array, or one number
-    if all rows have the same size.
+    if all rows have the same size. `constant` is added to each.
     """
-    constant, varying = 0, []
+    varying = []
     for name, column in columns:
         sizes = _value_sizes(column, as_json)
         if as_json:

@@ -7,67 +7,107 @@ chunks. Import this module only after `import_pyarrow` has succeeded.
 from __future__ import annotations
 
 from bisect import bisect_left
+from functools import cached_property
 from typing import Any, Iterator, Sequence
 
 import pyarrow.compute
 
-from palm.connectors.files.formats.arrow_values import row_sizes
+from palm.connectors.files.formats.arrow_values import BatchSizes
 
 _WHOLE_DICTIONARY_BYTES = 1 << 16
 """The size up to which every chunk has all the values of a dictionary column, such as the categories of pandas."""
 
 
 class ParquetChunks:
-    """Takes chunks from the front of a sequence of record batches. `as_json` is as for `row_sizes`."""
+    """Takes chunks from the front of a sequence of record batches with one schema. `as_json` is as for `row_sizes`."""
 
     def __init__(self, batches: Iterator[Any], *, as_json: bool) -> None:
         self._as_json = as_json
-        self._batches = filter(len, batches)
-        self._batch: Any = None
-        self._ends: Sequence[int] = ()
-        """For each row of the batch, the size of the rows up to and including it."""
+        self._batches = _with_sizes(filter(len, batches), as_json)
+        self._batch: _Batch | None = None
         self._next_row = 0
 
     def take(self, max_rows: int, max_bytes: int) -> Any:
-        """Return a table that ends with the row at which it reaches either limit, or None after the last row."""
+        """Return a table that ends with the row at which it reaches either limit, or None after the last row.
+
+        Measuring each row has a high cost for each batch, so that waits until the chunk may reach `max_bytes`.
+        """
         pieces = []
-        while max_rows > 0 and max_bytes > 0 and self._has_rows():
-            start, ends = self._next_row, self._ends
-            bytes_before = ends[start - 1] if start else 0
-            stop = min(start + max_rows, len(ends), bisect_left(ends, bytes_before + max_bytes, start) + 1)
-            piece = self._batch.slice(start, stop - start)
+        unmeasured: list[tuple[_Batch, int, int]] = []
+        possible_bytes = 0.0
+        room_bytes = max_bytes
+        while max_rows > 0 and room_bytes > 0 and (batch := self._unfinished_batch()):
+            start = self._next_row
+            stop = min(start + max_rows, len(batch.rows))
+            possible_bytes += batch.max_bytes
+            if possible_bytes < max_bytes:
+                unmeasured.append((batch, start, stop))
+            else:
+                room_bytes -= sum(earlier.size_of(first, end) for earlier, first, end in unmeasured)
+                unmeasured.clear()
+                stop = min(stop, batch.stop_after(start, room_bytes))
+                room_bytes -= batch.size_of(start, stop)
+            piece = batch.rows.slice(start, stop - start)
             # Functions that take bytes may rely on a category having the same code in every chunk.
-            pieces.append(piece if self._as_json else _without_unused_values(piece))
+            pieces.append(piece if self._as_json else _without_unused_values(piece, batch.dictionary_columns))
             max_rows -= stop - start
-            max_bytes -= ends[stop - 1] - bytes_before
             self._next_row = stop
         return pyarrow.Table.from_batches(pieces) if pieces else None
 
-    def _has_rows(self) -> bool:
-        if self._next_row == len(self._ends):
+    def _unfinished_batch(self) -> _Batch | None:
+        if self._batch is None or self._next_row == len(self._batch.rows):
             self._batch = next(self._batches, None)
-            if self._batch is None:
-                return False
-            self._ends, self._next_row = _ends_of(self._batch, self._as_json), 0
-        return True
+            self._next_row = 0
+        return self._batch
 
 
-def _ends_of(batch: Any, as_json: bool) -> Sequence[int]:
-    sizes = row_sizes(zip(batch.schema.names, batch.columns, strict=True), as_json=as_json)
-    if isinstance(sizes, int):
-        return range(sizes, sizes * len(batch) + 1, sizes) if sizes else [0] * len(batch)
-    return memoryview(pyarrow.compute.cumulative_sum(sizes).buffers()[1]).cast("q")[: len(batch)]
+class _Batch:
+    """A record batch whose rows are measured on demand. Together they have at most `max_bytes`."""
+
+    def __init__(self, rows: Any, sizes: BatchSizes, dictionary_columns: list[int]) -> None:
+        self.rows = rows
+        self.max_bytes = sizes.upper_bound(rows)
+        self.dictionary_columns = dictionary_columns
+        self._sizes = sizes
+
+    def size_of(self, start: int, stop: int) -> int:
+        return self._bytes_before(stop) - self._bytes_before(start)
+
+    def stop_after(self, start: int, size_bytes: int) -> int:
+        """Return the index after the row with which those from `start` reach this size. It may be past the end."""
+        return bisect_left(self._ends, self._bytes_before(start) + size_bytes, start) + 1
+
+    def _bytes_before(self, row: int) -> int:
+        return self._ends[row - 1] if row else 0
+
+    @cached_property
+    def _ends(self) -> Sequence[int]:
+        """For each row, the size of the rows up to and including it."""
+        count = len(self.rows)
+        sizes = self._sizes.row_sizes(self.rows)
+        if isinstance(sizes, int):
+            return range(sizes, sizes * count + 1, sizes) if sizes else [0] * count
+        return memoryview(pyarrow.compute.cumulative_sum(sizes).buffers()[1]).cast("q")[:count]
 
 
-def _without_unused_values(batch: Any) -> Any:
+def _with_sizes(batches: Iterator[Any], as_json: bool) -> Iterator[_Batch]:
+    sizes = None
+    for batch in batches:
+        if sizes is None:
+            sizes = BatchSizes(batch, as_json=as_json)
+            dictionaries = [index for index, kind in enumerate(batch.schema.types) if pyarrow.types.is_dictionary(kind)]
+        yield _Batch(batch, sizes, dictionaries)
+
+
+def _without_unused_values(batch: Any, dictionary_columns: list[int]) -> Any:
     """Shorten large dictionaries, which would otherwise be sent whole with each chunk. Their order is kept."""
-    for index, field in enumerate(batch.schema):
-        if pyarrow.types.is_dictionary(field.type) and batch[index].dictionary.nbytes > _WHOLE_DICTIONARY_BYTES:
+    for index in dictionary_columns:
+        if batch[index].dictionary.nbytes > _WHOLE_DICTIONARY_BYTES:
             column = batch[index]
             used = column.indices.drop_null().unique().sort()
             indices = pyarrow.compute.index_in(column.indices, used).cast(column.type.index_type)
             column = pyarrow.DictionaryArray.from_arrays(
                 indices, column.dictionary.take(used), ordered=column.type.ordered
             )
-            batch = batch.set_column(index, field, column)
+            batch = batch.set_column(index, batch.field(index), column)
     return batch
