@@ -22,13 +22,12 @@ Line = tuple[str, int]
 count = 0
 """It is never reset, so compare two readings."""
 reading_lines, writing_lines = Counter[Line](), Counter[Line]()
-"""The number of SQL reads, and of all writes, that each line of a test function has caused."""
+"""The number of SQL reads and writes that each line of a test function has caused."""
 
 
 def note() -> None:
     global count
     count += 1
-    writing_lines.update(_line_of_test())
 
 
 @contextmanager
@@ -43,6 +42,7 @@ def note_sql(sql: str) -> None:
     """Count a statement if it changes data. A `COMMIT` does not count, because it also follows mere reads."""
     if _SQL_WRITE.search(_TEXT_OR_COMMENT.sub(" ", sql)):
         note()
+        writing_lines.update(_line_of_test())
     else:
         reading_lines.update(_line_of_test())
 
