@@ -16,7 +16,7 @@ PRIVATE_NAMES = {
 
 def model_names() -> dict[str, str]:
     """Return the name of each table's mapped class. Before SQLAlchemy 1.4, there are none."""
-    registries = getattr(sys.modules.get("sqlalchemy.orm.mapper"), "_all_registries", tuple)()
+    registries: Any = getattr(sys.modules.get("sqlalchemy.orm.mapper"), "_all_registries", tuple)()
     mappers = []
     for registry in registries:
         with suppress(sys.modules["sqlalchemy.exc"].SQLAlchemyError):  # its tables have yet to be reflected

@@ -15,6 +15,7 @@ from palm.sim.timeline.columns import assignments_of
 from palm.sim.timeline.explain import cite, location, race_sentences
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.races import Race
+from palm.sim.timeline.targets import targets_of
 from palm.testing.suite_check.databases.rows import bare_name
 from palm.testing.suite_check.replay import statements, verdicts
 from palm.testing.suite_check.replay.blame import is_on_one_table, parting_lines, row_locks
@@ -163,9 +164,11 @@ def _flaw_of_lock(verdict: Verdict, race: Race, words: _Words) -> str:
             f"{subject} does not cover rows that do not exist yet. Lock their parent row before this read, or let a "
             f"unique constraint ({words.constraint}) reject the second row."
         )
+    if verdict.is_locked_out and not lock.ends_before_commit():
+        return ""  # SQLite's error does not show whether the lock would be enough elsewhere
     if not any(map(lock.excludes, locks)):
         return f"{subject} does not keep the other request out. Both must take the same lock before they read or write."
-    if lock.step.index > race.read.index and not verdict.is_locked_out:  # or else no value is known to be stale
+    if lock.step.index > race.read.index:
         return f"{subject} is taken after this read. Take it earlier, or use and check only values read {words.reread}."
     if not lock.covers(race.write) or lock.ends_before_commit():
         remedy = (
@@ -216,8 +219,12 @@ def _advise_on_race(verdict: Verdict, race: Race | None, words: _Words) -> str:
         return _advise_on_new_row(race, words)
     if verdict.kind == verdicts.NEW_500:
         return f"The other request has changed or deleted a row. Catch the exception and answer with a 4xx, or {lock}."
+    if race is None and row_locks(verdict.run):
+        return "The lock does not cover all that the requests read and write. Take it before their first statement."
     if race is None:
         return f"Make the writes in one transaction, and begin it by locking a row that both use ({words.lock})."
+    if targets_of(race.read)[0].name not in tables_of(race.rival) and verb_of(race.rival) == "DELETE":
+        return f"Both requests replaced or deleted the rows that belong to this one, so {lock}."
     own_writes = [step for step in data_writes(race.call) if tables_of(step) & tables_of(race.rival)]
     if missed := next(filter(statements.has_matched_nothing, own_writes), None):
         place = location(parting_lines(race._replace(write=missed))[1]) or cite(missed)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterable, Sequence
-from itertools import dropwhile
+from itertools import dropwhile, permutations, takewhile
 
 from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.races import Race, likeliest_race
@@ -26,6 +26,7 @@ from palm.testing.suite_check.replay.statements import (
     has_failed,
     has_matched_nothing,
     is_insert,
+    is_locked_out,
     sql_of,
     tables_of,
 )
@@ -58,10 +59,10 @@ def race_behind(run: Run, tables: Collection[str], serial_runs: Iterable[Run] = 
             not has_matched_nothing(race.rival),
         )
 
-    # Without a candidate, the stale value may come from Redis or a file.
-    return max(candidate_races(run, tables, recovered), key=rank, default=None) or likeliest_race(
-        run.timeline.executions
-    )
+    if races := _locked_out_races(run) or candidate_races(run, tables, recovered):
+        return max(races, key=rank)
+    # The stale value may come from Redis or a file.
+    return likeliest_race(run.timeline.executions) or max(_mirrored_races(run), key=rank, default=None)
 
 
 def candidate_races(run: Run, tables: Collection[str], ignored_writes: Collection[Step] = ()) -> list[Race]:
@@ -134,6 +135,28 @@ def _first_own_line(lines: Sequence[SourceLine]) -> SourceLine | None:
 
 def _calls(caller: SourceLine, line: SourceLine) -> bool:
     return f"{function_at(line).rpartition('.')[2]}(" in caller.text
+
+
+def _locked_out_races(run: Run) -> list[Race]:
+    """Pair a write that SQLite has refused with the reads of its transaction, because any of them is enough."""
+    for call, other in permutations(run.timeline.executions, 2):
+        write = next(filter(is_locked_out, data_writes(call)), None)
+        if write is None or call not in run.origins:
+            continue
+        earlier = (step for step in reversed(call.effects) if step.statements and step.index < write.index)
+        reads = [step for step in takewhile(lambda step: step.is_in_transaction, earlier) if tables_of(step)]
+        races = [Race(call, read, write, other, rival) for read in reads for rival in data_writes(other)]
+        return [race for race in races if tables_of(race.read) & tables_of(race.rival)] or races
+    return []
+
+
+def _mirrored_races(run: Run) -> list[Race]:
+    """If the second of two equal requests wrote nothing, it has still passed the checks that the first one made."""
+    held, other = run.timeline.executions
+    if run.fault_step is None or data_writes(other) or len(set(run.requests)) != 1:
+        return []
+    races = (race for write in data_writes(held) for race in _races_of(held, write, held, run.fault_step))
+    return [race._replace(other=other) for race in races if race.rival is race.write]
 
 
 def _races_of(call: Execution, write: Step, other: Execution, before: Step) -> list[Race]:

@@ -25,7 +25,7 @@ from palm.testing.suite_check.replay.former_ids import former_ids
 from palm.testing.suite_check.replay.redaction import Redaction
 from palm.testing.suite_check.replay.runs import Answer, Run, Runs, writes_of
 from palm.testing.suite_check.replay.server_errors import describe_stack
-from palm.testing.suite_check.replay.statements import has_failed, is_insert, tables_of
+from palm.testing.suite_check.replay.statements import has_failed, is_insert, is_locked_out, tables_of
 from palm.testing.suite_check.replay.verdicts import LOST, Verdict
 from palm.testing.suite_check.results import Finding
 
@@ -82,6 +82,8 @@ def _finding_of(verdict: Verdict, race: Race | None, requests: Sequence[Request]
 
 
 def _conflict_of(race: Race) -> str:
+    if is_locked_out(race.write) and race.write.lines:
+        return repr(race.write.lines)
     return repr((sorted(tables_of(race.rival)), parting_lines(race._replace(write=race.rival))))
 
 

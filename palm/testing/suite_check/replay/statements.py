@@ -8,6 +8,7 @@ from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.testing.suite_check.recording.requests import writes_in
+from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED
 
 _NO_ROWS = re.compile(r"0 rows|(INSERT 0|UPDATE|DELETE|SELECT) 0$")
 _IGNORES_DUPLICATE = re.compile(r"(?is)\bINSERT\s+OR\s+IGNORE\b|\bON\s+CONFLICT\b.*\bDO\s+NOTHING\b")
@@ -41,6 +42,10 @@ def is_insert(step: Step) -> bool:
 
 def has_failed(step: Step) -> bool:
     return step.outcome.startswith(("raised", "error"))
+
+
+def is_locked_out(step: Step) -> bool:
+    return step.kind == "sqlite" and step.outcome.endswith(DATABASE_IS_LOCKED)
 
 
 def has_matched_nothing(step: Step) -> bool:

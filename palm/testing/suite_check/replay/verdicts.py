@@ -23,10 +23,9 @@ from palm.testing.suite_check.databases.rows import DELETED, NEW, bare_name
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay import repeats
 from palm.testing.suite_check.replay.locks.table import Lock, common_lock
-from palm.testing.suite_check.replay.redaction import DATABASE_IS_LOCKED
 from palm.testing.suite_check.replay.rollbacks import check_commit
 from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
-from palm.testing.suite_check.replay.statements import data_writes, tables_of
+from palm.testing.suite_check.replay.statements import data_writes, is_locked_out, tables_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
 
 RACE, BOTH_ACCEPTED, NEW_500 = "race", "double success", "new 500"
@@ -84,8 +83,7 @@ class Verdict(NamedTuple):
     @property
     def is_locked_out(self) -> bool:
         """Whether SQLite has refused to let a transaction write, because it began by reading."""
-        outcomes = (step.outcome for step in self.run.timeline.steps if step.kind == "sqlite")
-        return self.kind == NEW_500 and any(outcome.endswith(DATABASE_IS_LOCKED) for outcome in outcomes)
+        return self.kind == NEW_500 and any(map(is_locked_out, self.run.timeline.steps))
 
 
 class _Serial(NamedTuple):
