@@ -224,6 +224,18 @@ def test_instance_that_cannot_start_reports_why() -> None:
     assert one.logged[0].startswith("on_start raised: ") and scene.records == []
 
 
+def test_failed_start_shows_a_message_of_several_lines() -> None:
+    """The last line of pydantic's errors is only a link."""
+
+    class Unconfigured(Echo):
+        def on_start(self) -> None:
+            raise ValueError("1 error\nbank_url\n  Field required") from KeyError("BANK_URL")
+
+    one = RunningInstance(scene := Scene(), Unconfigured(), "a")
+    with pytest.raises(StartFailed, match=r"on_start raised ValueError: 1 error bank_url Field required \(.*line"):
+        run_to_end(scene.world.kernel, one.serving.start())
+
+
 def test_leader_that_workers_cannot_reach_steps_down() -> None:
     """It can still reach the registry."""
     with simulate(Parallel, name="crew", instances=3, seed=1) as sim:

@@ -9,7 +9,7 @@ from palm.errors import StartFailed
 from palm.ports.host import Host
 from palm.runtime.polling import wait_until
 from palm.runtime.user_code.invoke import Invoker
-from palm.runtime.user_code.lifecycle.hooks import Hook, Lifecycle
+from palm.runtime.user_code.lifecycle.hooks import Hook, Lifecycle, exception_in
 
 POLL_INTERVAL_NS = 1_000_000
 
@@ -43,7 +43,7 @@ class LifecycleRunner:
         """Run `on_start` and wait for it. Raises StartFailed if the hook raises an exception."""
         if self._hooks.on_start is not None and (error := await self._run(self._hooks.on_start)):
             self._log(f"on_start raised: {error}")
-            raise StartFailed(f"{self._server} does not start: on_start raised {error.splitlines()[-1]}")
+            raise StartFailed(f"{self._server} does not start: on_start raised {exception_in(error)}")
 
     async def run_on_stop(self) -> None:
         """Run `on_stop`, and wait up to `ON_STOP_TIMEOUT_NS` for it. A failure is only logged."""

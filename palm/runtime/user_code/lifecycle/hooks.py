@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from itertools import dropwhile
 from typing import Any, Callable, NamedTuple
 
 from palm.errors import location_in
@@ -52,11 +53,18 @@ def run_hook(
     call_method(executor, hook, arguments, ring, _format_error, done)
 
 
+def exception_in(trace: str) -> str:
+    """Return the exception at the end of a hook's traceback on one line. Its message may have had several."""
+    last_frame = trace.rpartition('\n  File "')[2]
+    lines = list(dropwhile(lambda line: line.startswith(" "), last_frame.splitlines()[1:]))
+    return " ".join(line.strip() for line in lines or trace.splitlines()[-1:])
+
+
 def _format_error(result: object, error: BaseException | None) -> str:
     """Format a hook's traceback without PALM's own stack frame, or return "" if the hook succeeded.
 
     The exception's source location is appended to the traceback's last line, because some error messages show only the
-    last line.
+    exception.
     """
     if error is None:
         return ""

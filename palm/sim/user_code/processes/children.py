@@ -15,7 +15,7 @@ from palm.core.message import Status
 from palm.errors import StartFailed
 from palm.ports.child import CallEnded, CancelCall, ChildMessages, Notice, Parent
 from palm.runtime.children.server import ChildServer
-from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of, run_hook
+from palm.runtime.user_code.lifecycle.hooks import Hook, exception_in, lifecycle_of, run_hook
 from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
 
@@ -90,7 +90,7 @@ class SimChild:
 
     def _on_started(self, raised: str) -> None:
         if raised:
-            self._exit(f"did not start: {raised.splitlines()[-1]}")
+            self._exit(f"did not start: {exception_in(raised)}")
         else:
             self._parent.on_ready()
 
