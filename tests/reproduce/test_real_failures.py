@@ -38,12 +38,21 @@ import servers, types
 servers.datetime = types.SimpleNamespace(datetime=LeapDay, UTC=datetime.UTC)
 Billing = servers.Billing
 """
+REDUCER = """
+import os, palm
+
+class Total(palm.ReduceServer):
+    @palm.function(process=True)
+    def add(self, one, other):
+        os._exit(1)
+"""
 DJANGO_TASK = """
 from palm.django import task
 from shop.models import Order
 
-@task
-def colour(order_id):
+@task(takes_context=True, retries=1, backoff=0.01)
+def colour(context, order_id):
+    assert context.attempt == 2
     return Order.objects.get(id=order_id).item.split()[1]
 
 def seed(sim):
@@ -161,8 +170,9 @@ def test_django_task_needs_its_row(production, tmp_path, database, request):
     if database == "postgresql":  # PostgreSQL's own role for reading
         journal += f"{'&' if '?' in journal else '?'}options=-crole%3Dpg_read_all_data"
     arguments = f"--task {id} shop.colours --settings shop.settings --journal {journal}"
-    output = reproduce(arguments, ANOTHER_ERROR)
-    assert "DoesNotExist" in output and "table shop_order" in output and "palm_tasks" not in output
+    if database == "postgresql":  # each run starts Django again, so only the long variant has this one
+        output = reproduce(arguments, ANOTHER_ERROR)
+        assert "DoesNotExist" in output and "table shop_order" in output and "palm_tasks" not in output
     output = reproduce(f"{arguments} --setup shop.colours:seed --write-test test_it.py --pdb", input="p -order_id\nq\n")
     assert "(Pdb) -1" in output
     assert_fix_turns_test_green("IndexError", "[1]", "[-1]", Path("shop/colours.py"))
@@ -219,6 +229,18 @@ def test_split_task_starts_at_the_first_stage_only_without_its_input():
 def test_code_does_not_see_the_variables_of_the_cluster(how, code, text):
     fail("billing.misbehave", how, how)
     assert text in reproduce(f"--task {how} servers.py", code)
+
+
+@pytest.mark.long
+def test_crash_in_a_reduction_gets_no_verdict(production):
+    Path("total.py").write_text(REDUCER)
+    for _ in range(2):
+        production.serve(script=f"{Path.cwd()}/total.py:Total")
+    with palm.Client(journal="letters.db", timeout=120) as client, pytest.raises(palm.DeadLettered):
+        list(client.map(["ES", "PT"], ["orders.place", "total.add"]))
+    listing = command("dlq", "ls", "--journal", "letters.db")
+    wait_until(lambda: "total.add" in run(listing), 60, lambda: "the letter is not saved")
+    assert "before the reduction" in reproduce("--letter 1 --journal letters.db servers.py total.py", NO_VERDICT)
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.cli.reproduce.written_test import source_of_test
+from palm.testing.reproduction.incidents import last_try
 from palm.testing.reproduction.values import CRASH, Failure, Message, Project
 from palm.testing.reproduction.verdicts import difference
 
@@ -49,3 +50,12 @@ def test_any_message_stays_data(payload, id, headers):
     [statement] = ast.parse(source).body[-1].body
     written = {keyword.arg: keyword.value for keyword in statement.value.keywords}
     assert {name: ast.literal_eval(written[name]) for name in fields} == fields
+
+
+def test_tries_are_counted_from_the_last_replay():
+    retried, used_up, never_retried = failure("down", "OSError"), failure("down (2 tries)", "OSError"), failure()
+    assert last_try([retried, used_up, retried], used_up) == 2
+    assert last_try([retried, used_up, retried], never_retried) == 2
+    answer = failure("busy", "ApplicationError")  # its text never has the count
+    assert last_try([answer, answer], answer) == 3
+    assert last_try([failure(kind="OSError", function="shop.label")], never_retried) == 1

@@ -79,6 +79,8 @@ def _reproduce(args: argparse.Namespace) -> int:
     if args.pdb:
         signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is for the debugger
     outcome = run_isolated(project, message, debugs=args.pdb)
+    if outcome.failure is None and outcome.skipped_reduction:
+        raise BadRequest("no verdict: the stages before the reduction have succeeded, but the others cannot run here")
     code = _print_verdict(incident.failure, outcome)
     if args.write_test:
         _write_test(args, project, message, outcome.failure)

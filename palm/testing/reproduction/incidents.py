@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from datetime import UTC, datetime
 from itertools import takewhile
 from typing import NamedTuple
@@ -20,6 +21,8 @@ from palm.tasks.states import state_named
 from palm.tasks.table import TaskTable
 from palm.testing.reproduction.values import CRASH, Failure, Message
 from palm.wire.metadata import decode_metadata
+
+_TRIES_USED_UP = re.compile(r"\((\d{1,3}) tries\)$")
 
 
 class Incident(NamedTuple):
@@ -66,7 +69,8 @@ def incident_of_task(table: TaskTable, id: str) -> Incident:
     message = replace(message, stage=failed.position, payloads=failed.payloads)
     if failure.kind == CRASH:
         return Incident(message, replace(failure, function=str(failed.stage)))
-    return Incident(replace(message, tries=_last_try(history, str(failed.stage))), failure)
+    failures = [Failure.of(entry.error) for entry in decode_tries(history) if entry.error]
+    return Incident(replace(message, tries=last_try(failures[:-1], failure)), failure)
 
 
 def _read_task(table: TaskTable, id: str) -> Row:
@@ -84,7 +88,16 @@ def _read_task(table: TaskTable, id: str) -> Row:
     return rows[0]
 
 
-def _last_try(history: str, function: str) -> int:
-    """Count the function's failures in a row. Running only its last try keeps retries from moving the date."""
-    failures = (Failure.of(entry.error) for entry in reversed(decode_tries(history)) if entry.error)
-    return max(1, len(list(takewhile(lambda failure: failure.function == function, failures))))
+def last_try(earlier: list[Failure], final: Failure) -> int:
+    """Return the number of the try that has failed for good. Running only that one keeps retries from moving the date.
+
+    A replay counts from 1 again, although it keeps the `earlier` failures. The journal does not record replays,
+    so one is only recognized if it follows an error that has used up its retries.
+    """
+    if used_up := _TRIES_USED_UP.search(final.text):
+        return max(1, int(used_up[1]))
+
+    def was_retried(failure: Failure) -> bool:
+        return failure.function == final.function and not _TRIES_USED_UP.search(failure.text)
+
+    return 1 + len(list(takewhile(was_retried, reversed(earlier))))

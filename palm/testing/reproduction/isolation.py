@@ -32,6 +32,7 @@ class Outcome(NamedTuple):
     failure: Failure | None
     reads: list[str]
     refusals: list[str]
+    skipped_reduction: bool
 
 
 def reproduce(
@@ -128,7 +129,7 @@ def _outcome_of(events: list[Event], exit_code: int, stack: str) -> Outcome:
     refusals = sorted(set(texts("refused")))
     if refusals and failure is None:
         raise BadRequest(f"no verdict, because the code continued after an error of the simulator: {refusals[0]}")
-    return Outcome(failure, sorted(set(texts("read"))), refusals)
+    return Outcome(failure, sorted(set(texts("read"))), refusals, skipped_reduction=bool(texts("reduction")))
 
 
 def _failure_of_process(started: list[str], exit_code: int, stack: str) -> Failure:

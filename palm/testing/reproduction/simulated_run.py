@@ -121,6 +121,7 @@ class SimulatedRun:
         for position, stage in enumerate(self._route[self._first :], self._first):
             can_stop = position > self._first and not isinstance(self._route, Branching)
             if can_stop and stage.server in reducers:
+                self._report(Event("reduction", str(stage)))
                 return self._route_before(position, "a reduction needs the whole job")
             if stage.server in served:
                 continue
@@ -144,8 +145,9 @@ class SimulatedRun:
         table.add(request, [NewTask(message.id, message.form or StringForm.OTHER.value, payload)])
         with table.transaction() as tx:
             numbers = table.find(tx.raw, message.id, "number")
-            changes = "state = 'scheduled', due_at = ?, resume_stage = ?, is_split = ?, failed_tries = ?"
-            tx.update_waiting(changes, numbers, message.at.timestamp(), self._first, int(is_split), message.tries - 1)
+            changes = "state = 'scheduled', due_at = ?, resume_stage = ?, is_split = ?, failed_tries = ?, attempts = ?"
+            earlier = message.tries - 1
+            tx.update_waiting(changes, numbers, message.at.timestamp(), self._first, int(is_split), earlier, earlier)
 
     def _on_step(self, step: Step, phase: Phase, effect: Effect) -> None:
         if phase == "before" or step.execution is None or self._exit is not None:

@@ -58,6 +58,6 @@ class Failure(Struct, frozen=True):
 class Event(Struct, frozen=True):
     """A line of the child's report. Each is written at once, because the process may crash at any time."""
 
-    kind: Literal["started", "read", "refused", "problem", "ended"]
+    kind: Literal["started", "read", "refused", "reduction", "problem", "ended"]
     text: str = ""
     failure: Failure | None = None
