@@ -71,7 +71,7 @@ class ProcessPool:
         self.thread = threading.get_ident()
         self._processes: dict[int, WebProcess] = {}
         """The latest process of each instance, by its index."""
-        self._next_index = 0
+        self.next_index = 0
         self.spec = ServerSpec(
             name=name,
             make=app,
@@ -96,7 +96,7 @@ class ProcessPool:
 
     def live_processes(self) -> list[WebProcess]:
         """Return the processes that accept requests, beginning with the one whose turn it is."""
-        in_turn = sorted(self._processes, key=lambda index: (index < self._next_index, index))
+        in_turn = sorted(self._processes, key=lambda index: (index < self.next_index, index))
         processes = [self._processes[index] for index in in_turn]
         return [process for process in processes if process.is_serving and not process.host.suspended]
 
@@ -105,7 +105,7 @@ class ProcessPool:
         self.sim.web_state.pass_on_changes()
         live = self.live_processes()
         # The later requests keep their turns even if this one goes elsewhere, so that only one thing differs.
-        self._next_index = live[0].index + 1
+        self.next_index = live[0].index + 1
         if not self.is_realistic:
             return live[0]
         return live[self.sim.route_request(exchange, [process.host.name for process in live])]

@@ -188,6 +188,50 @@ def test_tasks():
     assert not shop.order.enqueue().errors
 """
 
+BEYOND_ROWS = """
+import asyncio, pathlib, socket, celery, fakeredis
+from unittest.mock import MagicMock
+from database import *
+
+queue, lock = celery.Celery(broker="memory://"), MagicMock(name="lock")
+queue.conf.task_acks_late = True
+
+@queue.task
+def records_host():
+    if run("SELECT 1 FROM parcel WHERE state = 'new'"):
+        run("UPDATE parcel SET attempts = ?", socket.gethostname())
+        finish()
+
+@queue.task
+def loses_file():
+    if claim():
+        pathlib.Path("label.txt").write_text("Ann")
+
+@queue.task
+def loses_task():
+    if claim():
+        queue.send_task("post.collect")
+
+@queue.task
+def loses_message():
+    if claim():
+        asyncio.run(fakeredis.FakeAsyncRedis().publish("parcels", "1"))
+
+@queue.task
+def locks():
+    with lock:
+        finish()
+"""
+
+BEYOND_ROWS_TESTS = """
+import pytest
+from shop import *
+
+@pytest.mark.parametrize("task", [records_host, loses_file, loses_task, loses_message, locks])
+def test_task(task):
+    task()
+"""
+
 
 def check_all(folder, options="", **modules):
     return check(folder, f"--palm-check-all {options}", database=DATABASE, conftest=CONFTEST, **modules)
@@ -222,6 +266,17 @@ def test_only_a_celery_task_with_acks_late_is_killed_or_has_errors(tmp_path):
         "question: repeated effect in shop.LateCount",
     ], checked
     assert "1 of 1 endpoint and 5 of 5 functions that wrote (1 function only overlapped" in checked.summary
+
+
+def test_effects_outside_the_database_count_but_the_workers_host_name_does_not(tmp_path):
+    checked = check_all(tmp_path, shop=BEYOND_ROWS, test_shop=BEYOND_ROWS_TESTS)
+    assert titles(checked) == [
+        "error: lost effect in shop.loses_message",
+        "error: lost effect in shop.loses_task",
+        "question: lost effect in shop.loses_file",
+    ], checked
+    assert "partly checked: shop.locks: its lock" in checked.output
+    assert "Checked 5 of 5 functions" in checked.summary
 
 
 def test_django_task_may_repeat_a_mail_and_enqueue_in_its_transaction_but_not_lose_a_mail(tmp_path):

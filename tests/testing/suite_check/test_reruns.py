@@ -83,6 +83,17 @@ def test_each_function_gets_its_verdict_or_a_reason(tmp_path):
     assert "swordfish" not in found.output and "tok4711x" not in found.output
 
 
+def test_calls_of_mocks_are_compared_and_files_from_c_are_restored(tmp_path):
+    found = check_all(tmp_path, "outside_tests.py")
+    assert verdicts(found) == {
+        **dict.fromkeys(["asserted", "also_loses_row", "export"], "error: lost effect"),
+        "not_asserted": "question: lost effect",
+        "repeated": "question: repeated effect",
+    }, found
+    assert "not checked: shop.append: its test writes to a dataset" in found.output
+    assert len(list(tmp_path.rglob("*.parquet"))) == 2
+
+
 @pytest.mark.long
 def test_other_shapes_of_functions_and_tests_under_xdist(tmp_path):
     found = check_all(tmp_path, "depot_tests.py -p xdist -n 2 --dist loadscope")

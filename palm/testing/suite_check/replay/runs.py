@@ -183,6 +183,9 @@ class Runs:
         """Send the requests one after the other. `late_s` delays them, which reveals the values that hold a time."""
 
         async def send(run: Run) -> None:
+            if self._requests[0].delivery is not None:
+                # Tasks often record their worker. A late run begins on the other host, so that its name is masked.
+                self._server._pool.next_index = 1 if late_s else 0
             for turn, position in enumerate(order):
                 # A long gap could let a rate limit's window pass, which changes more than the times.
                 await asyncio.sleep(late_s if turn == 0 else late_s / 50)

@@ -6,8 +6,8 @@ removed, so an audit hook watches the test too.
 
 from __future__ import annotations
 
+import os
 import re
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -15,9 +15,12 @@ from pathlib import Path
 from threading import get_ident
 from typing import Any, NamedTuple
 
+from palm.sim.libraries import native
+from palm.sim.user_code import sandbox
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.filesystem import file_backups
 from palm.sim.user_code.filesystem.sqlite import path_of
+from palm.sim.user_code.patching.imports import when_imported
 from palm.testing.checking import audit_events
 from palm.testing.checking.facts import Fact
 
@@ -26,19 +29,20 @@ _changed_by_thread: dict[int, Changes] = {}
 
 
 class Changes(NamedTuple):
-    """The changed `paths` outside `sim.folder`, and the folders that the test has made, such as `tmp_path`."""
+    """The changed `paths` outside `sim.folder`, the test's new folders, and the paths that could not be restored."""
 
     paths: set[Path]
     test_folders: list[str]
+    refused: list[str]
 
 
 @contextmanager
 def changes_undone() -> Iterator[Changes]:
     """Note the changes that this thread makes in the `with` block, and undo them afterwards."""
-    _install_hook()
+    _install_hooks()
     with file_backups.files_restored():
         try:
-            yield _changed_by_thread.setdefault(get_ident(), Changes(set(), []))
+            yield _changed_by_thread.setdefault(get_ident(), Changes(set(), [], []))
         finally:
             del _changed_by_thread[get_ident()]
 
@@ -53,12 +57,23 @@ def without_folders(facts: list[Fact], folders: list[str]) -> list[Fact]:
 
 
 @cache
-def _install_hook() -> None:
-    sys.addaudithook(_on_event)
+def _install_hooks() -> None:
+    audit_events.listen(_on_event)
+    watch = partial(native.watch_writers, _on_write_from_c, sandbox.set_permanently)
+    hooks = dict.fromkeys(native.WRITERS | native.WRITERS_IN_FORKS, watch)
+    when_imported(hooks, on_error=lambda module, error: None)  # the tests may have put a fake in its place
+
+
+def _on_write_from_c(path: str, is_remote: bool) -> None:
+    is_old_folder = os.path.isdir(path) and not file_backups.is_restored(os.path.realpath(path))
+    if get_ident() in _changed_by_thread and (is_remote or (is_old_folder and not _PALMS_OWN.search(path))):
+        _changed_by_thread[get_ident()].refused.append(path)
+        raise PermissionError(path)
+    _on_event("open", (path, "w", os.O_WRONLY))
 
 
 def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event not in audit_events.EVENTS or (changed := _changed_by_thread.get(get_ident())) is None:
+    if (changed := _changed_by_thread.get(get_ident())) is None:
         return
     is_simulated = current_environment() is not None
     with outside_user_code():

@@ -10,6 +10,7 @@ from operator import and_
 
 from palm.testing.checking.facts import TASK, Fact
 from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
+from palm.testing.suite_check.sends.model import GUESSED
 
 _KEY_NAME = re.compile(r"(.*[._])?id")
 _NUMBER = re.compile(r"((?:(?<!\w)-)?\d{1,18})")
@@ -35,29 +36,31 @@ def nearest_difference(actual: Outcome, references: Iterable[Outcome]) -> Differ
 
 
 def has_wrong_data(gap: Difference) -> bool:
-    """Whether more differs than a further mail or task. No code can send a mail exactly once."""
-    return bool(gap.missing) or any(fact.kind not in ("mail", TASK) for fact in gap.extra)
+    """Whether more differs than a further mail, task or call of a mock. No code can send a mail exactly once."""
+    return bool(gap.missing) or any(fact.kind not in ("mail", TASK, GUESSED) for fact in gap.extra)
 
 
-def has_lost_value(actual: Outcome, references: Sequence[Outcome], *, has_skipped_write: bool) -> bool:
-    """Whether a value is missing that all references have.
+def lost_kinds(actual: Outcome, references: Sequence[Outcome], *, has_skipped_write: bool) -> set[str]:
+    """Return the kinds of fact in which a value is missing that all references have.
 
     Single values are compared, because a count of attempts makes a whole row differ between one run and two. If every
     write was made, such a count or a service's serial number may have grown, and that is no loss.
     """
     values, common = _values(actual), reduce(and_, map(_values, references))
     spare = [] if has_skipped_write else sorted((values - common).elements(), key=_numbers)
+    lost = set()
     for missing in sorted((common - values).elements(), key=_numbers):
         grown = next((value for value in spare if _has_grown(missing, value)), None)
         if grown is None:
-            return True
-        spare.remove(grown)
-    return False
+            lost.add(missing.partition(":")[0])
+        else:
+            spare.remove(grown)
+    return lost
 
 
 def _values(outcome: Outcome) -> Counter[str]:
     lasting = (fact for fact in outcome.facts.elements() if not fact.expires)
-    return Counter(f"{fact.kind} {fact.place} {field}" for fact in lasting for field in ("", *fact.fields))
+    return Counter(f"{fact.kind}:{fact.place} {field}" for fact in lasting for field in ("", *fact.fields))
 
 
 def _has_grown(old: str, new: str) -> bool:

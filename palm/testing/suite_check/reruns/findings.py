@@ -19,6 +19,7 @@ from palm.testing.suite_check.replay.verdicts import ERRORS
 from palm.testing.suite_check.reruns.calls import users_lines
 from palm.testing.suite_check.reruns.runs import Rerun
 from palm.testing.suite_check.results import Finding
+from palm.testing.suite_check.sends.model import GUESSED
 
 LOST, WRONG, RACE, REPEATED, FAILED = "lost effect", "wrong data", "race", "repeated effect", "different result"
 
@@ -110,7 +111,7 @@ def _redaction_for(verdict: Verdict) -> Redaction:
 
 def _redacted(fact: Fact, redaction: Redaction) -> Fact:
     """Unlike the name of a table, a key or a URL may contain a token."""
-    if fact.kind in ("table", TASK):
+    if fact.kind in ("table", TASK, GUESSED):
         return redaction.fact(fact)
     place = fact.place.rpartition("/")[2] if fact.kind == "file" else fact.place
     place = _PART_OF_PLACE.sub(lambda part: part[1] or ".".join(map(redaction.value, part[0].split("."))), place)

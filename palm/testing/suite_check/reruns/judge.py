@@ -13,6 +13,7 @@ from palm.testing.suite_check.reruns import calls, comparison
 from palm.testing.suite_check.reruns.findings import FAILED, LOST, RACE, REPEATED, WRONG, Verdict, finding_of
 from palm.testing.suite_check.reruns.runs import Rerun, Variant
 from palm.testing.suite_check.results import NotChecked, Result
+from palm.testing.suite_check.sends.model import GUESSED
 
 MAX_FAULTS = 12
 """How many kills, and how many freezes, one call gets."""
@@ -112,12 +113,12 @@ class Judge:
             return Verdict(FAILED, False, run, gap) if run.has_failed or has_raised else None
         has_skipped = calls.has_skipped_write(self._call, run.copies)
         twice = comparison.masked(self._twice.facts, masks)
-        is_lost = comparison.has_lost_value(actual, [*expected, twice], has_skipped_write=has_skipped)
-        if not is_lost and not (run.has_failed and comparison.has_wrong_data(gap)):
-            return Verdict(REPEATED, False, run, gap)
+        lost = comparison.lost_kinds(actual, [*expected, twice], has_skipped_write=has_skipped)
+        if lost <= {GUESSED} and not (run.has_failed and comparison.has_wrong_data(gap)):
+            return Verdict(LOST if lost else REPEATED, False, run, gap)
         if fault.fault == "pause":
             return Verdict(RACE, True, run, gap)
-        return Verdict(LOST if is_lost else WRONG, True, run, gap)
+        return Verdict(LOST if lost else WRONG, True, run, gap)
 
     def _at_failure_of(self, failed: Rerun, other: Rerun) -> Rerun:
         """Return the `other` run, cut off after the statement at which `failed` has failed, if it has."""

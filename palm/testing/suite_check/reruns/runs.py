@@ -32,6 +32,8 @@ from palm.testing.suite_check.reruns.calls import Calls
 from palm.testing.suite_check.reruns.changed_files import Changes, changes_undone, without_folders
 from palm.testing.suite_check.reruns.statements import Statement, failed_statement
 from palm.testing.suite_check.results import NotChecked
+from palm.testing.suite_check.sends.mocks import watching_mocks
+from palm.testing.suite_check.sends.model import Call
 
 MAX_CALL_FREEZE_NS, MAX_TASK_FREEZE_NS = 12 * NANOSECONDS, 60 * NANOSECONDS
 """How long a frozen instance waits for a second copy, which may be queued behind a message that needs its lock."""
@@ -114,10 +116,13 @@ def rerun(subject: Subject, modules: ModuleState, variant: Variant) -> Rerun:
         observer = _Observer(subject, modules, run, changes)
         with (
             patched(Simulation, "palm_observer", observer),
+            watching_mocks(observer.on_mock_call),
             warnings.catch_warnings(action="ignore"),
             variant.statement.watched(observer.on_statement) if variant.statement else nullcontext(),
         ):
             error = subject.test.run(observer.read_state)
+    if changes.refused:
+        raise NotChecked("its test writes to a dataset or another file system from C, which a rerun could not undo")
     if observer.problem:
         raise NotChecked(observer.problem)
     if error is not None:
@@ -149,6 +154,7 @@ class _Observer:
         self._created = self._held_until_ns = 0
         self._is_open = False
         self._earlier_mails = _django_outbox()
+        self._mock_calls: dict[object, Fact] = {}
 
     def on_create(self, sim: Simulation) -> None:
         sandbox.use_globals(self._modules.globals)  # the end of an earlier simulation has undone this
@@ -177,6 +183,9 @@ class _Observer:
         if self._is_open and sim is self._sim:
             self.read_state()
 
+    def on_mock_call(self, call: Call) -> None:
+        self._mock_calls[call.name, call.key or object()] = call.as_fact()  # calls with one key count once
+
     def on_statement(self) -> None:
         self._run.executed += 1
         if self._is_open and self._run.executed == self._run.variant.stop_after:
@@ -201,6 +210,7 @@ class _Observer:
             with closing(Inspector(sim)) as inspector:
                 files = data_files(sorted([*sim.folder.rglob("*"), *self._changes.paths]))
                 facts = [*read_data(sim, inspector, files), *self._read_tasks(inspector), *self._read_outbox()]
+            facts += self._mock_calls.values()
             run.facts = without_folders(facts, [str(sim.folder), *self._changes.test_folders])
             self.problem = outside_contact(sim)
         except Exception as error:  # such as a locked database; it must not pass for a failure of the test

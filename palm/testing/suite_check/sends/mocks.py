@@ -6,9 +6,15 @@ import inspect
 import linecache
 import re
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any
+from unittest.mock import CallableMixin, NonCallableMock
 
+from palm.sim.user_code.environment import outside_user_code
+from palm.sim.user_code.origin import current_message
+from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 from palm.testing.suite_check.sends.model import Call, idempotency_key_in, values_in
 
@@ -21,6 +27,22 @@ _SENDS = re.compile(rf"(^|_)a?({'|'.join(VERBS)})(_|$)|^create$")
 _READS = re.compile(r"_*(get|fetch|find|load|list|is|has|can|should)_")
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _NAME_IN_REPR = re.compile(r" name='([^']*)'")
+
+
+@contextmanager
+def watching_mocks(on_send: Callable[[Call], None]) -> Iterator[None]:
+    """Report the calls that simulated functions make to mocks which seem to send."""
+    real = CallableMixin.__call__
+
+    def call(mock: Any, /, *args: Any, **options: Any) -> Any:
+        if current_message() is not None:
+            with outside_user_code():
+                if (send := describe_mock(mock, *args, **options)) is not None:
+                    on_send(send)
+        return real(mock, *args, **options)
+
+    with patched(CallableMixin, "__call__", call):
+        yield
 
 
 def describe_mock(mock: Any, /, *args: Any, **options: Any) -> Call | None:
@@ -43,7 +65,7 @@ def describe_mock(mock: Any, /, *args: Any, **options: Any) -> Call | None:
 
 def _name_of(mock: Any) -> str:
     """Return a mock's own name, or else the name by which it is called. `monkeypatch.setattr` gives it none."""
-    if own := _NAME_IN_REPR.search(sys.modules["unittest.mock"].NonCallableMock.__repr__(mock)):
+    if own := _NAME_IN_REPR.search(NonCallableMock.__repr__(mock)):
         return own[1]
     frame: FrameType | None = sys._getframe()
     while frame is not None and is_palm_file(frame.f_code.co_filename):

@@ -13,9 +13,12 @@ from uuid import UUID
 from palm.sim.timeline.model import Step
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.sim.user_code.origin import SourceLine
+from palm.testing.checking.facts import Fact
 
 OUTGOING = "outgoing"
 """The kind of a send's step in the timeline."""
+SENT, GUESSED = "send of", "call of"
+"""The kinds of a call's fact."""
 MAX_DEPTH = 6
 """How deeply arguments are searched. They may refer to themselves."""
 
@@ -40,6 +43,9 @@ class Call(NamedTuple):
     is_guess: bool = False
     follows_commit: bool = False
     is_task: bool = False
+
+    def as_fact(self) -> Fact:
+        return Fact(GUESSED if self.is_guess else SENT, self.name, (("", "once"),))
 
 
 @dataclass(eq=False, frozen=True, slots=True)
