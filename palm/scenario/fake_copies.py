@@ -1,104 +1,80 @@
 """Decides whether services whose fakes have files in common get one copy of them, or one each.
 
-Two services are two programs, so each normally has its own data. But a check that reads a variable of such a file must
-see the records of both, and then they share it. If in doubt they share, because a check that misses records may pass.
+Two services are two programs, so each has its own copy. The exception is a file that a check or program names or
+imports, because that must hold the records of every application. An application that plays a second service never
+shares: with one table of idempotency keys, a charge at both providers would count as one.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from pathlib import Path, PurePath
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType, NoneType
-from typing import Any
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from pathlib import Path
 
 from palm.scenario.expectations import Custom
 from palm.scenario.model import Scenario
 from palm.scenario.sources import CodeRef
-from palm.sim.user_code.shared_modules import SharedModules, file_of
-from palm.sim.user_code.source_names import globals_in, imported_files, names_in, read_source
-from palm.sim.user_code.user_files import is_user_file, is_users_class
-
-_COMPUTED_ACCESS = frozenset({"globals", "vars", "getattr", "__dict__", "eval", "exec"})
-_MODULE_ACCESS = frozenset({"__import__", "import_module", "importlib", "sys"})
-_IMMUTABLE = (NoneType, int, float, str, bytes, PurePath, range, ModuleType)
+from palm.sim.user_code.shared_modules import SharedModules
+from palm.sim.user_code.source_names import imported_files
 
 
-def loading(fake: CodeRef, scenario: Scenario, shared: SharedModules) -> AbstractContextManager[None]:
-    """Return the context in which to load a fake, in either world."""
-    if fake.module is not None or not shared.modules:
-        return nullcontext()
-    common = _files_of(fake, shared) & shared.modules.keys()
-    if not common or _must_share(fake, common, scenario, shared):
-        return nullcontext()
-    return shared.suspended(common)
+def loading(service: str, scenario: Scenario, shared: SharedModules) -> AbstractContextManager[None]:
+    """Return the context in which to load a service's fake, in either world."""
+    return shared.suspended(_own_files(service, scenario) & shared.modules.keys() if shared.modules else ())
 
 
-def _must_share(fake: CodeRef, common: set[Path], scenario: Scenario, shared: SharedModules) -> bool:
-    for service in scenario.world.services.values():
-        if service.run and service.run.module and common & _files_of(service.run, shared):
-            return True  # a fake that is named as a module is imported once, with all that it imports
-    readers = [check.run for check in scenario.expect.finally_ if isinstance(check, Custom)]
-    readers += [program.run for program in scenario.programs]
-    return any(_may_use_variables(reader, fake, common, shared) for reader in readers)
+def warnings(scenario: Scenario) -> list[str]:
+    """Return a warning for each service whose records a check may look for in another service's copy."""
+    found = []
+    for service in _fakes(scenario):
+        first = _first_with_application(service, scenario)
+        if first != service and _own_files(service, scenario) & _files_of_readers(scenario):
+            found.append(
+                f"services {first} and {service} run separate copies of one application, and checks and programs see "
+                f"only the variables of {first}; ask {service} over HTTP, or name the application as `module:name` "
+                "to give both the same data"
+            )
+    return found
 
 
-def _files_of(code: CodeRef, shared: SharedModules) -> set[Path]:
-    file = code.file.resolve()
-    return {file, *imported_files([file], near=shared.modules)}
+def closed_connection_hint(error: str, scenario: Scenario) -> str:
+    """Return a possible cause to append to the error of a check or program, or ""."""
+    if "closed" not in error:
+        return ""
+    shared = _files_of(_fakes(scenario).values(), scenario) & _files_of_readers(scenario)
+    if not shared:
+        return ""
+    names = ", ".join(sorted({file.name for file in shared}))
+    return (
+        f"; fakes, checks and programs share the variables of {names}, so if a connection is kept there, another of "
+        "them may have closed it or exited: open a new one in each function"
+    )
 
 
-def _may_use_variables(reader: CodeRef, fake: CodeRef, common: set[Path], shared: SharedModules) -> bool:
-    files, loaded = _files_of(reader, shared), shared.modules
-    if files.isdisjoint(common):
-        return False
-    writers = {*files, *loaded, *_files_of(fake, shared)}
-    reassigned = {name for file in writers for name in read_source(file).reassigned}
-    own_files = files - loaded.keys()
-    start = {reader.class_name}.union(*(read_source(file).used for file in own_files))
-    namespaces = [vars(loaded[file]) for file in files & loaded.keys()]
-    used = _follow_calls(start, namespaces, globals_in)
-    # An attribute, as in `history.received`, can be a variable only if the code has a module in its hands.
-    has_module = any(_is_users_module(value) for values in used.values() for value in values)
-    if own_files or has_module or _MODULE_ACCESS & used.keys():
-        used = _follow_calls(start, namespaces, names_in)
-    if _COMPUTED_ACCESS & used.keys():
-        return True
-    return any(name in reassigned or _may_hold_data(value) for name, values in used.items() for value in values)
+def _own_files(service: str, scenario: Scenario) -> set[Path]:
+    """Return the files that a service's fake executes again if an earlier fake has loaded them."""
+    fakes = _fakes(scenario)
+    named_as_modules = [fake for fake in fakes.values() if fake.module is not None]  # these are imported only once
+    own = _files_of([fakes[service]], scenario) - _files_of(named_as_modules, scenario)
+    if _first_with_application(service, scenario) != service:
+        return own
+    return own - _files_of_readers(scenario)
 
 
-def _follow_calls(
-    start: set[str], namespaces: list[dict[str, Any]], names_of: Callable[[CodeType], set[str]]
-) -> dict[str, list[Any]]:
-    """Return the values of these names, and of the names that the user's functions among the values use."""
-    values: dict[str, list[Any]] = {}
-    names = list(start)
-    for name in names:
-        values[name] = [namespace[name] for namespace in namespaces if name in namespace]
-        for function in filter(_is_users_function, values[name]):
-            names += names_of(function.__code__).difference(names)
-    return values
+def _fakes(scenario: Scenario) -> dict[str, CodeRef]:
+    return {name: service.run for name, service in scenario.world.services.items() if service.run is not None}
 
 
-def _may_hold_data(value: object) -> bool:
-    if isinstance(value, tuple | frozenset):
-        return any(_may_hold_data(item) or _is_users_function(item) or _is_users_module(item) for item in value)
-    if isinstance(value, FunctionType):
-        defaults = (value.__defaults__, *(value.__kwdefaults__ or {}).values())
-        return bool(value.__closure__ or vars(value)) or (_is_users_function(value) and _may_hold_data(defaults))
-    if isinstance(value, BuiltinFunctionType):
-        return _may_hold_data(value.__self__)
-    if isinstance(value, type):
-        return value.__module__ not in sys.modules or is_users_class(value)  # a fake's neighbours get unloaded
-    return not isinstance(value, _IMMUTABLE)
+def _first_with_application(service: str, scenario: Scenario) -> str:
+    applications = {name: (fake.file.resolve(), fake.class_name) for name, fake in _fakes(scenario).items()}
+    return next(name for name in applications if applications[name] == applications[service])
 
 
-def _is_users_module(value: object) -> bool:
-    if not isinstance(value, ModuleType):
-        return False
-    return is_user_file(file) if (file := file_of(value)) else "__path__" in vars(value)
+def _files_of_readers(scenario: Scenario) -> set[Path]:
+    checks = [check.run for check in scenario.expect.finally_ if isinstance(check, Custom)]
+    return _files_of([*checks, *(program.run for program in scenario.programs)], scenario)
 
 
-def _is_users_function(value: object) -> bool:
-    return isinstance(value, FunctionType) and is_user_file(value.__code__.co_filename)
+def _files_of(references: Iterable[CodeRef], scenario: Scenario) -> set[Path]:
+    files = {code.file.resolve() for code in references}
+    return files | imported_files(files, near=[fake.file.resolve() for fake in _fakes(scenario).values()])

@@ -1,4 +1,4 @@
-"""Fakes share their records with checks, but not their connections, nor data that no check reads with other fakes."""
+"""Fakes share their records with checks, but not their connections. Two providers keep their data apart."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from palm.errors import HarnessError
+from palm.scenario import fake_copies
 from palm.scenario.checks.verdict import Verdict
+from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testbed.run import run_real
 from tests.scenario.test_fakes import CHECK, FAKE, FILES, IMPORT, SERVER, assert_holds_twice, scenario
@@ -30,12 +33,16 @@ def ask(variable):
 """
 ASKS = 'def check(history):\n    paid = ask("BANK_URL"), ask("OTHER")\n    assert paid == (3, 1), paid\n'
 READS = 'def total():\n    return len(paid)\ndef check(history):\n    ask("OTHER")\n    assert total() == 3\n'
+CLOSES = 'import sqlite3\ndb = sqlite3.connect(":memory:")\ndef check(_):\n    db.execute("SELECT 1"); db.close()'
 CONNECT = 'psycopg.connect(os.environ["OTHER"])'
 CACHES = {
     "global": f"kept = None\ndef db():\n    global kept\n    kept = kept or {CONNECT}\n    return kept",
     "function": f"@functools.cache\ndef db():\n    return {CONNECT}",
     "wrapper": f"make = functools.cache(lambda: types.SimpleNamespace(db={CONNECT}))\ndb = lambda: make().db",
     "dict": f"kept = {{}}\ndef db():\n    kept[0] = kept.get(0) or {CONNECT}\n    return kept[0]",
+    "list": f"idle = []\ndef db():\n    idle.append(idle.pop() if idle else {CONNECT})\n    return idle[-1]",
+    "pool": "class Pool:\n    idle = []\n"
+    f"def db():\n    Pool.idle or Pool.idle.append({CONNECT})\n    return Pool.idle[0]",
     "class": f"class Db:\n    kept = None\ndef db():\n    Db.kept = Db.kept or {CONNECT}\n    return Db.kept",
     "object": f"class Db:\n    kept = functools.cached_property(lambda _: {CONNECT})\nit = Db()\ndb = lambda: it.kept",
 }
@@ -51,7 +58,9 @@ def with_service(read, url, run=""):
 
 def two_fakes(folder, second, check, check_file="fake_bank.py"):
     files = {
-        "fake_bank.py": "paid = []" + COUNTER + check,
+        "fake_bank.py": "import bank_settings\npaid = []" + COUNTER + check,
+        "bank_settings.py": "URLS = {}",
+        "separate.py": "from bank_settings import URLS" + COUNTER + check,
         "front.py": IMPORT + COUNTER,
         "payer.py": "paid = []" + SERVER,
         "early.py": "from fake_bank import *\n" + check,
@@ -60,17 +69,34 @@ def two_fakes(folder, second, check, check_file="fake_bank.py"):
     return with_service(read, "http://other.invalid", f'run: "{second}"')
 
 
-@pytest.mark.parametrize("check", [ASKS, READS], ids=["asks", "reads"])
-@pytest.mark.parametrize("second", ["fake_bank.py:app", "fake_bank.py:other", "front.py:app"])
-def test_two_services_share_a_file_only_if_a_check_reads_its_variables(tmp_path, second, check):
+@pytest.mark.parametrize("second", ["fake_bank.py:other", "front.py:app"])
+def test_two_applications_share_a_file_that_a_check_uses(tmp_path, second):
     for check_file in ("fake_bank.py", "early.py"):
-        assert_holds_twice(two_fakes(tmp_path, second, check, check_file))
+        read = two_fakes(tmp_path, second, READS, check_file)
+        assert_holds_twice(read)
+        assert not fake_copies.warnings(read)
 
 
-def test_attribute_counts_as_a_variable_only_if_it_may_be_a_modules(tmp_path):
-    assert_holds_twice(two_fakes(tmp_path, "fake_bank.py:app", "request = []\n" + ASKS))
-    through_module = READS.replace("return len(paid)", "import fake_bank; return len(fake_bank.paid)")
-    assert_holds_twice(two_fakes(tmp_path, "fake_bank.py:app", through_module))
+@pytest.mark.parametrize("second", ["fake_bank.py:app", "fake_bank.py:other", "front.py:app"])
+def test_file_that_no_check_uses_is_not_shared_despite_common_settings(tmp_path, second):
+    assert_holds_twice(two_fakes(tmp_path, second, ASKS, "separate.py"))
+
+
+@pytest.mark.parametrize("check_file", ["fake_bank.py", "early.py"])
+def test_one_application_plays_two_providers_whatever_a_check_uses(tmp_path, check_file):
+    """With one table of idempotency keys, a charge at both providers would count as one."""
+    check = ASKS + "    log.debug(paid)\nimport logging\nlog = logging.getLogger()\n"
+    read = two_fakes(tmp_path, "fake_bank.py:app", check, check_file)
+    assert_holds_twice(read)
+    [warning] = fake_copies.warnings(read)
+    assert "only the variables of bank" in warning
+
+
+def test_error_explains_a_connection_that_a_program_has_closed(tmp_path):
+    source = FILES["fake_bank.py"] + CLOSES
+    program = 'programs: [{id: a, host: edge, run: "bank.py:check"}]'
+    with pytest.raises(HarnessError, match="closed database.*share the variables of bank.py"):
+        run(scenario(tmp_path, "bank.py", "bank.py", ["bank.py"], program, {"bank.py": source}), 1)
 
 
 @pytest.mark.parametrize("server", ["fake_bank.py", "payer.py", "payer"])
@@ -108,9 +134,9 @@ def test_fake_programs_and_check_each_cache_their_own_connection(tmp_path, cache
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("check", [ASKS, READS], ids=["asks", "reads"])
-def test_two_services_follow_the_same_rule_on_real_processes(tmp_path, check):
-    read = two_fakes(tmp_path, "front.py:app", check)
+@pytest.mark.parametrize(("second", "check"), [("fake_bank.py:app", ASKS), ("front.py:app", READS)], ids=["one", "two"])
+def test_two_services_follow_the_same_rule_on_real_processes(tmp_path, second, check):
+    read = two_fakes(tmp_path, second, check)
     with cheap_processes():
         result = run_real(read, read.file, 1, command=COMMAND)
     assert result.verdict is Verdict.HOLDS, result.checks

@@ -57,6 +57,7 @@ from palm.scenario.expectations import (
     Registered,
     StaleRoute,
 )
+from palm.scenario.fake_copies import closed_connection_hint
 from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
@@ -96,16 +97,16 @@ def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_
     implicit: list[Check] = [] if is_requested or not scenario.load else [Conserved()]
     sizes = {name: len(server.machines) for name, server in scenario.world.servers.items()} | dict(history.sizes)
     jobs = {job.id: job for job in scenario.load}
-    results = [
-        replace(
-            _combine_clients(
-                [run_check(conserved, history, sizes, jobs, load) for conserved in _for_each_client(check, jobs)]
-            ),
-            subject=_subject_of(check),
-        )
-        for check in [*implicit, *requested]
-    ]
-    results += [replace(_check_program(name, end), subject=name) for name, end in history.programs.items()]
+    results = []
+    for check in [*implicit, *requested]:
+        try:
+            by_client = [run_check(each, history, sizes, jobs, load) for each in _for_each_client(check, jobs)]
+        except HarnessError as error:
+            if hint := closed_connection_hint(str(error), scenario):
+                raise HarnessError(f"{error}{hint}") from error.__cause__
+            raise
+        results.append(replace(_combine_clients(by_client), subject=_subject_of(check)))
+    results += [replace(_check_program(name, end, scenario), subject=name) for name, end in history.programs.items()]
     results += [sometimes(event, history) for event in expect.sometimes]
     results += [never(event, history) for event in expect.never]
     scripted = [step.id for step in scenario.script if not step.random_faults]
@@ -119,10 +120,11 @@ def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_
     return results
 
 
-def _check_program(name: str, end: ProgramEnd) -> CheckResult:
+def _check_program(name: str, end: ProgramEnd, scenario: Scenario) -> CheckResult:
     starts = f"after {end.starts} start{'' if end.starts == 1 else 's'}"
     if end.error:
-        return broken(f"{name} raised {end.error}, {starts}", check="program")
+        hint = closed_connection_hint(end.error, scenario)
+        return broken(f"{name} raised {end.error}, {starts}{hint}", check="program")
     if not end.has_ended:
         return broken(f"{name} was still running at the end of the run, {starts}", check="program")
     return holds(f"{name} returned {starts}", check="program")

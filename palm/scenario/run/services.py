@@ -82,7 +82,7 @@ def start_services(scenario: Scenario, world: World) -> dict[str, list[EmailMess
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                with fake_copies.loading(block.run, scenario, fakes.start_sharing()):
+                with fake_copies.loading(name, scenario, fakes.start_sharing()):
                     service = services.add_http(block.url, fake_of(block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"

@@ -33,7 +33,8 @@ class _Variables(NamedTuple):
 class CachedConnections:
     """Takes connections out of the modules when their owner stops running, and puts them back when it continues.
 
-    It finds those in global variables, in global dicts, classes and objects, and in the results of cached functions.
+    It finds those in global variables, in global dicts, classes and objects, in the lists that any of these hold,
+    and in the results of cached functions.
     """
 
     def __init__(self, modules: Collection[ModuleType]) -> None:
@@ -48,6 +49,9 @@ class CachedConnections:
         module_names = {module.__name__ for module in modules}
         holders = [value for value in values.values() if _may_cache(value, module_names)]
         self._variables = list(map(_variables_of, [*modules, *holders]))
+        held = [value for variables in self._variables for value in variables.read().values()]
+        # A list that is filled on import holds constants, or connections that belong to no process.
+        self._pools = [value for value in held if type(value) is list and not value]
 
     def switch_to(self, owner: object) -> None:
         if owner is self._owner:
@@ -69,6 +73,10 @@ class CachedConnections:
                     variables.delete(name)
                 else:
                     variables.store(name, initial)
+        for pool in self._pools:
+            if pool and all(map(_is_connection, pool)):
+                put_back.append(partial(pool.extend, pool.copy()))
+                pool.clear()
         return put_back
 
     def _cache_for_each_owner(self, cached: Any) -> Any:

@@ -28,7 +28,7 @@ class SharedModules(MetaPathFinder):
 
     def __init__(self, wants_own_copy: Callable[[], bool] = lambda: False) -> None:
         self._wants_own_copy = wants_own_copy
-        self._is_suspended = False
+        self._suspended: Collection[Path] = ()
         self.modules: dict[Path, ModuleType] = {}
         self._replaced: list[tuple[dict[str, Any], str, ModuleType, ModuleType]] = []
         self._aliases: dict[str, ModuleType] = {}
@@ -40,7 +40,8 @@ class SharedModules(MetaPathFinder):
             self.modules.setdefault(Path(file).resolve(), module)
 
     def find(self, file: Path | str) -> ModuleType | None:
-        return None if self._is_suspended else self.modules.get(Path(file).resolve())
+        path = Path(file).resolve()
+        return None if path in self._suspended else self.modules.get(path)
 
     def add_loaded(self, files: Collection[Path]) -> None:
         """Share the modules of these files that Python has cached, whoever imported them."""
@@ -53,7 +54,7 @@ class SharedModules(MetaPathFinder):
         for cache, name, _ in self._cached_modules(files):
             if cache is sys.modules:
                 del cache[name]
-        with patched(self, "_is_suspended", True):
+        with patched(self, "_suspended", files):
             yield
 
     def replace_copies(self, files: Collection[Path]) -> None:

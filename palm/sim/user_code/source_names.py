@@ -1,4 +1,4 @@
-"""Reads from the user's source files, without executing them, which files they may import and which names they use.
+"""Reads from the user's source files, without executing them, which files they may import.
 
 The answers may include too much. They miss only what is computed, such as `import_module(name)`.
 """
@@ -6,28 +6,22 @@ The answers may include too much. They miss only what is computed, such as `impo
 from __future__ import annotations
 
 import ast
-import dis
 import os
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
 from pathlib import Path
-from types import CodeType
 from typing import NamedTuple
 
 from palm.sim.user_code.user_files import is_user_file
 
 
 class Source(NamedTuple):
-    """The names in one file. The name of a relative import begins with its dots."""
+    """The imports of one file. The name of a relative import begins with its dots."""
 
     imports: frozenset[str] = frozenset()
     imports_in_functions: frozenset[str] = frozenset()
-    used: frozenset[str] = frozenset()
-    """The global variables and attributes."""
-    reassigned: frozenset[str] = frozenset()
-    """The variables in `global` statements, and the attributes that are assigned."""
 
 
 def read_source(file: Path) -> Source:
@@ -67,36 +61,12 @@ def imported_files(files: Collection[Path], near: Collection[Path] = (), *, only
     return found
 
 
-def names_in(code: CodeType) -> set[str]:
-    """Return the global variables and attributes that code uses, with those of its nested functions."""
-    return set(code.co_names).union(*(names_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
-
-
-def globals_in(code: CodeType) -> set[str]:
-    """Do as `names_in` does, but leave out attributes. An import statement counts as a use of `__import__`."""
-    names = set[str]().union(*(globals_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "IMPORT_NAME":
-            names.add("__import__")
-        elif instruction.opname.endswith(("_GLOBAL", "_NAME")):
-            names.add(instruction.argval)
-    return names
-
-
 @lru_cache(maxsize=4096)
 def _parse(text: bytes) -> Source:
     tree = ast.parse(text)
-    late, reassigned = set[str](), set[str]()
-    for node in ast.walk(tree):
-        match node:
-            case ast.FunctionDef() | ast.AsyncFunctionDef():
-                late.update(_imports_in(node))
-            case ast.Global(names):
-                reassigned.update(names)
-            case ast.Attribute(attr=name, ctx=ast.Store()):
-                reassigned.add(name)
-    used = names_in(compile(tree, "<source>", "exec"))
-    return Source(frozenset(_imports_in(tree)), frozenset(late), frozenset(used), frozenset(reassigned))
+    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    late = frozenset(name for function in functions for name in _imports_in(function))
+    return Source(frozenset(_imports_in(tree)), late)
 
 
 def _imports_in(tree: ast.AST) -> Iterator[str]:

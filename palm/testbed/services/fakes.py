@@ -39,7 +39,7 @@ def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
             continue
         _share_loaded_modules()
         try:
-            with fake_copies.loading(service.run, scenario, _shared()):
+            with fake_copies.loading(name, scenario, _shared()):
                 applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run)
         except (HarnessError, ScenarioError) as error:
             raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
