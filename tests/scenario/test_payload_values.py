@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from palm.errors import ScenarioError
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
@@ -60,3 +61,12 @@ def test_value_arrives_as_from_a_client(tmp_path, hint, sent, received, calls):
     (tmp_path / "values.py").write_text(SOURCE.format(hint=hint, sent=sent, received=received or sent))
     (tmp_path / "values.yaml").write_text(SCENARIO % calls)
     assert run(load(tmp_path / "values.yaml"), 1).checks[-1].why == "check: passed"
+
+
+@pytest.mark.parametrize("source", ["sends.py", "sends"])
+def test_payload_file_that_does_not_import_is_a_mistake_in_the_scenario(tmp_path, source):
+    (tmp_path / "values.py").write_text(SOURCE.format(hint="int", sent=0, received=0))
+    (tmp_path / "sends.py").write_text("import nowhere\ndef values(random): ...")
+    (tmp_path / "values.yaml").write_text(SCENARIO.replace("values.py:values", f"{source}:values") % "false")
+    with pytest.raises(ScenarioError, match="sends.* does not .* No module named 'nowhere'"):
+        run(load(tmp_path / "values.yaml"), 1)
