@@ -100,6 +100,56 @@ def test_two_different_requests_must_lock_the_same_row(tmp_path):
     assert "/same/" not in found.output.partition("\nerror: ")[2].partition("\n\n")[0]
 
 
+def test_double_success_stays_an_error_if_it_charges_twice_or_has_two_claimants(tmp_path):
+    views = """
+@app.post("/seat/<person>")
+@app.post("/pay")
+def book(person="ann"):
+    if run("SELECT 1 FROM seats"):
+        return "", 409
+    run("INSERT OR IGNORE INTO seats VALUES (1, ?)", person)
+    if request.path == "/pay":
+        app.gateway.charge(5)
+    return ""
+
+@app.put("/hand-over/<person>")
+def hand_over(person):
+    if not run("SELECT 1 FROM seats WHERE owner_name = ?", person):
+        return "", 404
+    run("UPDATE seats SET owner_name = ?", request.json["to"])
+    return ""
+"""
+    tests = """
+        from unittest.mock import Mock
+        from shop import app, run
+
+        app.gateway, client = Mock(), app.test_client()
+
+        def setup_function():
+            run("DROP TABLE IF EXISTS seats")
+            run("CREATE TABLE seats (id INTEGER PRIMARY KEY, owner_name)")
+
+        def test_pay():
+            client.post("/pay")
+
+        def test_seat():
+            client.post("/seat/ann"), client.post("/seat/bob")
+
+        def test_hand_over():
+            run("INSERT INTO seats VALUES (1, 'ann')")
+            client.put("/hand-over/ann", json={"to": "bob"})
+    """
+
+    found = check(tmp_path, shop=SHOP + views, test_shop=tests)
+
+    assert found.titles == [
+        "error: double success in POST /pay",
+        "error: double success in PUT /hand-over/<person>",
+        "question: ignored duplicate in POST /seat/<person>",
+    ], found
+    assert "The same cause also affects POST /seat/<person>." in found.text
+
+
 REPOSITORY = """
 def load():
     return db().execute("SELECT count FROM stock").fetchall()[0][0]

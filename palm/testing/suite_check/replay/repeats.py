@@ -35,7 +35,7 @@ _STATE_COLUMN = re.compile(r"(?i)stat(e|us)|token|secret|password|nonce|version|
 
 def has_only_ignored_insert(run: Run) -> bool:
     """Whether one request's only writes were inserts that the database ignored as duplicates."""
-    losers = [call for call in run.timeline.executions if data_writes(call) and not _has_sent(call)]
+    losers = [call for call in run.timeline.executions if data_writes(call) and not _has_sent(run, call)]
     return any(all(map(is_ignored_duplicate, data_writes(call))) for call in losers)
 
 
@@ -46,7 +46,7 @@ def is_merged_by_constraint(run: Run, gap: Difference, history: Collection[str])
     """
     for call in run.timeline.executions:
         violation = next(filter(is_unique_violation, data_writes(call)), None)
-        if violation is None or not is_insert(violation) or _has_sent(call):
+        if violation is None or not is_insert(violation) or _has_sent(run, call):
             continue
         allowed = tables_of(violation) | set(map(bare_name, history))
         if all(is_insert(write) or tables_of(write) <= allowed for write in data_writes(call)):
@@ -71,7 +71,10 @@ def has_only_spare_rows(gap: Difference, tables: Collection[str]) -> bool:
     return not gap.missing and all(fact.kind == NEW and fact.place in tables for fact in gap.extra)
 
 
-def _has_sent(call: Execution) -> bool:
+def _has_sent(run: Run, call: Execution) -> bool:
+    # Tests usually mock a payment or collect their mail in memory, so that neither reaches the network.
+    if any(send.step.execution is call and send.call.key is None for send in run.sends):
+        return True
     return any(step.writes and step.kind in ("http", "smtp") for step in call.effects)
 
 
@@ -93,7 +96,8 @@ def _has_new_name(request: Request, change: Changes) -> bool:
     for column, value in new.items():
         if not isinstance(value, str) or value == old[column] or not _letters(value) or _letters(value) not in sent:
             continue
-        if _NAME_COLUMN.search(column) and _letters(old[column]) in sent - {""}:
+        is_name = _NAME_COLUMN.search(column) and not _STATE_COLUMN.search(column)
+        if is_name and _letters(old[column]) in sent - {""}:
             return True
         is_address = request.method in ("PUT", "PATCH") and _letters(old[column]) in in_path - {""}
         if is_address and not _STATE_COLUMN.search(column):

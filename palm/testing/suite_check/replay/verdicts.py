@@ -234,7 +234,7 @@ class Judge:
             kind = self._kind_of(run, Difference(Counter(), Counter())) or HISTORY
             if kind not in ERRORS:
                 return verdict._replace(kind=HISTORY)
-        if kind == BOTH_ACCEPTED and repeats.has_only_ignored_insert(run):
+        if kind == BOTH_ACCEPTED and repeats.has_only_ignored_insert(run) and self._counts_once(run):
             return verdict._replace(kind=IGNORED_INSERT)
         first, second = self._requests
         is_repeated = (first.method, first.path, first.body) == (second.method, second.path, second.body)
@@ -242,11 +242,14 @@ class Judge:
             return verdict
         if kind == BOTH_ACCEPTED and repeats.is_rename(first, self._serial_runs[0, 1], tables, self._history | logs):
             return verdict._replace(kind=RENAMED_TWICE)
-        from_one = (self._difference(run.facts, self._serial(order).facts) for order in ((0,), (1,)))
-        counts_once = not any(self._without_history(each).size for each in from_one)
-        if counts_once and repeats.is_merged_by_constraint(run, self._without_history(gap), self._history):
+        if self._counts_once(run) and repeats.is_merged_by_constraint(run, self._without_history(gap), self._history):
             return verdict._replace(kind=MERGED)
         return verdict
+
+    def _counts_once(self, run: Run) -> bool:
+        """Whether either request alone leaves the run's rows. If two people claim one seat, only one of them does."""
+        gaps = (self._difference(run.facts, self._serial(order).facts) for order in ((0,), (1,)))
+        return not any(self._without_history(gap).size for gap in gaps)
 
     def _retry_with_locks(self, verdict: Verdict, order: Order, moment: Moment, hold_ns: int) -> list[Verdict]:
         """If both requests took a disabled lock, return the errors that remain once it works, or else a question."""
