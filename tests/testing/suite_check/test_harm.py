@@ -293,3 +293,18 @@ def test_wait():
     found = check(tmp_path, "-k wait", shop=app, test_shop=SHOP_TESTS + tests)
 
     assert found.summary.endswith("Checked 1 of 1 endpoint that wrote."), found
+
+
+def test_warm_up_leaves_no_trace_in_the_first_test(tmp_path):
+    first = """
+        import random
+        from palm.testing.recorder import Recording
+
+        random.seed(1)
+
+        def test_first():
+            assert random.random() == random.Random(1).random()
+            assert Recording.latest is None
+    """
+
+    assert "1 passed" in check(tmp_path, test_first=first).output

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import gc
 import math
+import random
 import shutil
 import sqlite3
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -35,6 +36,7 @@ from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.tasks import user_transaction
 from palm.testing.explorer.exploration import GC_THRESHOLDS
 from palm.testing.explorer.module_state import is_test_module
+from palm.testing.recorder import Recording
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.databases.sqlite import SqliteCopy, name_of
@@ -55,10 +57,14 @@ from palm.testing.suite_check.sends.findings import SendRules
 
 def warm_up() -> None:
     """Fill the simulator's caches of the loaded modules, which takes seconds, so that each child need not."""
-    import_module("palm.testing.web.transport")
-    unobserved = patched(Simulation, "palm_observer", None)  # or it would count among the simulations of a test
-    with unobserved, heap_listed_once(), simulated_library_locks(), Simulation():
-        library_globals()
+    with ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())  # the tests may have seeded it on import
+        # Otherwise this would count among the simulations of the next test.
+        stack.enter_context(patched(Simulation, "palm_observer", None))
+        stack.enter_context(patched(Recording, "latest", None))
+        import_module("palm.testing.web.transport")
+        with heap_listed_once(), simulated_library_locks(), Simulation():
+            library_globals()
 
 
 def check(
