@@ -65,8 +65,6 @@ class Report:
     def has_failed(self) -> bool:
         # A check that covered nothing must not pass in CI.
         is_excused = any(result.is_skipped for result in self._results)
-        # Version 0.12 counted such a request as checked, and its suite must keep passing.
-        is_excused |= any(result.is_rolled_back and result.is_refused for result in self._results)
         return bool(self._errors) or not (self._checked or is_excused)
 
     def lines(self, command_for: Callable[[str], str], *, shows_steps: bool) -> list[str]:

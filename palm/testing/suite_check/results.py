@@ -84,7 +84,7 @@ class Result(Struct):
         gaps: What a limit has left out of a check that otherwise ran.
         views: The view of each request, or "" if that is unknown.
         is_rolled_back: Whether the request turned out to keep none of its writes.
-        is_skipped: Whether `reason` is that of a `Skipped`.
+        is_skipped: Whether it was left out on purpose, so that the command passes even if nothing else is checked.
         is_repeated_refresh: Whether the replay was left out, because another has covered its session's refresh.
         is_note: Whether `reason` is a note about the whole run, and there are no endpoints.
         is_function: Whether this is the result for a server's function or a task.

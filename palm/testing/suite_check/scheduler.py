@@ -243,7 +243,7 @@ class Scheduler:
             pair = [winner, winner]  # which needs only one order
             if any(set(replay.requests) == {winner} for replay in self._pending):
                 return
-        if self._spent_share >= 1:
+        if self._spent_share >= PAIRS_SHARE:
             self._unchecked.append(self._result_for(pair, reason=BUDGET_SPENT))
         elif sum(replay.claim == claim for replay in self._pending) >= MAX_REFUSALS:
             self._unchecked.append(self._result_for(pair, reason=f"a test has at most {MAX_REFUSALS} such pairs"))
@@ -301,6 +301,8 @@ class Scheduler:
                 self._ledger.claim(refresh, "checked")
         except RolledBack:
             result.has_written, result.is_rolled_back = False, True
+            # Version 0.12 counted these requests as checked, so a suite that has no others must keep passing.
+            result.is_skipped = result.is_refused or replay.requests[0].is_undone
             is_certain = replay.requests[0].is_undone or replay.requests[0].endings == {"ROLLBACK"}
             if not is_certain:  # another request of this kind may keep its writes
                 self._allow_retry(replay)

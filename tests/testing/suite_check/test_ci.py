@@ -70,10 +70,3 @@ def test_only_a_new_finding_fails_after_all_were_accepted(tmp_path):
     assert (later.status, later.titles) == (1, ["error: new 500 in POST /restock"]), later
     assert "note: shop.tkae:stock:race is saved as accepted, but matches no finding" in later.output
     assert "take" not in later.output
-
-
-@pytest.mark.parametrize("is_refused", [False, True])
-def test_suite_with_only_rolled_back_writes_keeps_its_exit_status(is_refused):
-    result = Result("test_take", ["POST /take"], is_refused=is_refused, has_written=False, is_rolled_back=True)
-
-    assert Report([result], []).has_failed != is_refused

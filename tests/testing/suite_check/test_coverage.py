@@ -256,6 +256,26 @@ def test_patched(monkeypatch):
     ], found
     assert "all writes were rolled back in POST /nested, POST /preview, POST /refuse." in found.output, found
     assert found.summary.endswith("Checked 1 of 2 endpoints that wrote.")
+    # A suite with only one of these keeps the exit status that it had in 0.12.0.
+    assert [check(tmp_path, f"-k {name}").status for name in ("nested", "refuse", "preview")] == [0, 0, 1]
+
+
+def test_unflushed_sql_expression_does_not_prevent_the_check(tmp_path):
+    views = """
+@route
+def take():
+    db.get(Item, 1).count -= 1
+    db.commit()
+"""
+    tests = """
+def test_take(item):
+    item.since = sa.func.now()
+    post("/take")
+"""
+
+    found = check(tmp_path, shop=ORM.format(url="sqlite:///shop.db") + views, test_shop=ORM_FIXTURE + tests)
+
+    assert races(found) == ["POST /take"], found
 
 
 def test_change_that_the_test_has_not_flushed_is_in_the_copy(tmp_path, models):

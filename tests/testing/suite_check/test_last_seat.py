@@ -93,3 +93,15 @@ def test_request_that_is_repeated_until_it_is_refused_is_overlapped_once_more(tm
     checked = check(tmp_path, "-k repeated", club=ON_SQLITE, test_club=TESTS)
     assert checked.titles == ["error: race in POST /two/<person> and POST /two/<person>"], checked
     assert "not checked" not in checked.output
+
+
+def test_second_half_of_the_budget_is_kept_for_new_endpoints(tmp_path):
+    conftest = """
+        from palm.testing.suite_check.child import Child
+
+        Child.cpu_s = property(lambda child: 1, lambda child, value: None)
+    """
+    tests = TESTS.replace("def test_stranger()", "@pytest.mark.parametrize('_', range(10))\ndef test_stranger(_)")
+    options = "-k 'stranger or safe' --palm-check-budget 10"
+    checked = check(tmp_path, options, club=ON_SQLITE, test_club=tests, conftest=conftest)
+    assert checked.summary.endswith("Checked 2 of 2 endpoints that wrote."), checked

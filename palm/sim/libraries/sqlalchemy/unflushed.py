@@ -99,6 +99,9 @@ def edits_of(session: Any, change: Change) -> Iterator[RowEdit]:
         if relationship.key in change.values and relationship.direction.name == "MANYTOONE":
             values |= {names[column]: state.dict.get(names[column]) for column in relationship.local_columns}
     values |= {name: value for name, value in change.values.items() if value is not None or change.verb != "INSERT"}
+    # Only the database knows the value of an expression such as `func.now()`, so the copy keeps the earlier one.
+    expression = sys.modules["sqlalchemy"].sql.ColumnElement
+    values = {name: value for name, value in values.items() if not isinstance(value, expression)}
 
     def row(table: Any, attributes: dict[str, Any]) -> dict[str, Any]:
         columns = [column for column in table.columns if names.get(column) in attributes and column.computed is None]
