@@ -33,7 +33,7 @@ def hosts_of(client, count):
 def test_a_request_arrives_whole(sim, create):
     client = sim.serve_web(create()).client(headers={"X-Key": "secret"})
     assert type(client) is httpx.Client
-    response = client.post("/echo/né 1", params={"a": "b c"}, content=iter([b"x" * 100_000, b"y"]))
+    response = client.post("/echo/né 1?a=b+c", content=iter([b"x" * 100_000, b"y"]))
     assert response.json() == {"name": "né 1", "query": "a=b+c", "size": 100_001, "key": "secret"}
     assert response.url.host == "testserver"
     assert client.head("/echo/a").content == b""
