@@ -5,6 +5,7 @@ import logging
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
@@ -59,6 +60,18 @@ def room_server(events: list[str]) -> type:
                 if self.message.cancelled:
                     break
                 yield change.value
+
+        def _checking_after_timeouts(self):
+            changes = self.store.watch("said", timeout=1)
+            while not self.message.cancelled:
+                with suppress(palm.errors.WaitTimeout):
+                    yield next(changes).value
+
+        def _ignoring_timeouts(self):
+            changes = self.store.watch("said", timeout=1)
+            while True:
+                with suppress(palm.errors.WaitTimeout):
+                    yield next(changes).value
 
         def _retrying(self):
             while True:
@@ -166,6 +179,18 @@ def test_change_that_arrives_after_the_reader_has_left_is_delivered(sim, events:
     sim.run(1)
 
     assert events == ["continued", "closed"]
+
+
+@pytest.mark.parametrize(
+    ("how", "expected"), [("checking_after_timeouts", ["continued", "closed"]), ("ignoring_timeouts", ["closed"])]
+)
+def test_timeout_is_raised_before_the_watch_ends(sim, events: list[str], how: str, expected: list[str]) -> None:
+    client = sim.client()
+    client.store("room").put("left", b"no")
+    visit(sim, client, "room.listen", {"how": how})
+    sim.run(CLOSED_WITHIN_S)
+
+    assert events == expected
 
 
 def test_failure_report_can_read_the_steps_of_a_watch(sim) -> None:

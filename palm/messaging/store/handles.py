@@ -301,8 +301,8 @@ class _WatchBase:
         """Wait for the next change."""
         started_ns: int | None = None
         while not self._pending:
-            self._before_request()
             if self._version is None:
+                self._before_request()
                 version = yield from self._operations.now(wake)
                 self._version = self._version or version  # another reader may have begun meanwhile
             engine = yield from self._operations.core.connect(wake)
@@ -313,6 +313,7 @@ class _WatchBase:
                     f"no change under {self._prefix!r:.200} in the store of {self._operations.server!r} within "
                     f"{self._timeout:g} s"
                 )
+            self._before_request()
             version = self._version
             found = yield from self._operations.changes(wake, self._prefix, version)
             if self._version == version and not self._pending:  # or else another reader has received these changes
