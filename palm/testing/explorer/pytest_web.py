@@ -20,6 +20,7 @@ from palm.sim.user_code import web_test
 from palm.sim.user_code.patching.patches import patched
 from palm.testing.explorer.pytest_session import FIRST_TEARDOWN_FAILED, MOVED_FIXTURES, discard_fixtures, fixture_code
 from palm.testing.explorer.reachable_code import MentionIndex
+from palm.testing.notes import add_note
 from palm.testing.simulate import Simulation
 
 _FAILED = pytest.StashKey["pytest.FixtureDef[Any]"]()
@@ -79,6 +80,10 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
         discard_fixtures(item)
         item._request._fillfixtures()
         item.runtest()
+        add_note(
+            "a teardown failed on the simulator's event loop, so the test ran again with its async fixtures on the "
+            "real one, where they cannot see the test's tasks"
+        )
         return None
 
 

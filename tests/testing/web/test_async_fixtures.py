@@ -71,6 +71,47 @@ async def test_slow(sim, watchdog):
     await asyncio.sleep(601)
     await sim.serve_web(app).async_client().get("/")
 
+@pytest.fixture
+async def replies(sim):
+    replies = []
+    yield replies
+    assert replies
+
+@explore(budget_s=0.01, faults=["delay"])
+async def test_slow_beside_an_assertion_that_fails_before_the_runs(web, watchdog, replies):
+    await asyncio.sleep(601)
+    replies.append(await web.async_client().get("/"))
+
+@pytest.fixture
+async def drained(sim):
+    yield
+    await asyncio.gather(*[task for task in asyncio.all_tasks() if task.get_name() == "background"])
+
+@explore(budget_s=0.01, faults=["delay"])
+async def test_stuck_task(web, drained):
+    asyncio.create_task(asyncio.sleep(10_000), name="background")
+
+@pytest.fixture
+async def real_loop():
+    return asyncio.get_running_loop()
+
+@pytest.fixture
+async def jobs(sim, real_loop):
+    async def finish(job):
+        done = real_loop.create_future()
+        real_loop.call_soon(done.set_result, job)
+        await done
+
+    jobs = []
+    yield jobs
+    async with asyncio.TaskGroup() as group:
+        for job in jobs:
+            group.create_task(finish(job))
+
+@explore(budget_s=0.01, faults=["delay"])
+async def test_cleanup_in_a_task_group(web, jobs):
+    jobs.append(await web.async_client().get("/"))
+
 @pytest.mark.parametrize("when", ["always", "if used"])
 @pytest.mark.parametrize("table", ["items", "missing"])
 @explore(budget_s=0.01, faults=["delay"])
@@ -83,6 +124,7 @@ async def test_request(web, used_tables, table):
 def test_a_fixture_cleans_up_through_the_engine_of_another_and_its_own_errors_still_fail(tmp_path):
     (tmp_path / "test_cleaning.py").write_text(CLEANING_TESTS)
     ended = command(tmp_path, f"pytest {OPTIONS['auto']} --tb=line")
-    assert "3 failed, 2 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "5 failed, 3 passed" in ended.stdout, ended.stdout + ended.stderr
+    assert "a teardown failed on the simulator's event loop" in ended.stdout, ended.stdout
     assert "the test took too long" in ended.stdout, ended.stdout
     assert "no such table: missing" in ended.stdout and "ERROR" not in ended.stdout, ended.stdout
