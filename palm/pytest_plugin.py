@@ -350,7 +350,12 @@ def pytest_runtest_makereport(
         return report
     item.stash[_FAILED] = report.failed
     latest, session = _pop_latest(), item.stash.get(_EXPLORE_SESSION, None)
-    if latest is None or isinstance(item, ScenarioItem):
+    if isinstance(item, ScenarioItem):
+        from palm.scenario import fake_copies
+
+        vars(report)["palm_scenario_warnings"] = fake_copies.warnings(item.scenario)
+        return report
+    if latest is None:
         return report
     from palm.testing import reports
 
@@ -388,6 +393,9 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     for report in [*terminalreporter.stats.get("passed", []), *terminalreporter.stats.get("failed", [])]:
         if hasattr(report, "palm_coverage"):
             lines.append(f"{report.nodeid}: {report.palm_coverage}")
+        for warning in getattr(report, "palm_scenario_warnings", ()):
+            if (line := f"warning: {report.fspath}: {warning}") not in lines:
+                lines.append(line)
         if hasattr(report, "palm_warnings"):
             test = re.sub(r"\[seed-\d+\]|seed-\d+-|-seed-\d+", "", report.nodeid)
             warnings[test] = [

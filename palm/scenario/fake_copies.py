@@ -7,6 +7,7 @@ shares: with one table of idempotency keys, a charge at both providers would cou
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -16,6 +17,8 @@ from palm.scenario.model import Scenario
 from palm.scenario.sources import CodeRef
 from palm.sim.user_code.shared_modules import SharedModules
 from palm.sim.user_code.source_names import imported_files
+
+_NO_CONNECTION = re.compile(r"(?i)closed|pool|empty")
 
 
 def loading(service: str, scenario: Scenario, shared: SharedModules) -> AbstractContextManager[None]:
@@ -39,7 +42,7 @@ def warnings(scenario: Scenario) -> list[str]:
 
 def closed_connection_hint(error: str, scenario: Scenario) -> str:
     """Return a possible cause to append to the error of a check or program, or ""."""
-    if "closed" not in error:
+    if not _NO_CONNECTION.search(error):
         return ""
     shared = _files_of(_fakes(scenario).values(), scenario) & _files_of_readers(scenario)
     if not shared:
@@ -47,7 +50,7 @@ def closed_connection_hint(error: str, scenario: Scenario) -> str:
     names = ", ".join(sorted({file.name for file in shared}))
     return (
         f"; fakes, checks and programs share the variables of {names}, so if a connection is kept there, another of "
-        "them may have closed it or exited: open a new one in each function"
+        "them may hold it or have closed it: open a new one in each function"
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -90,6 +92,15 @@ def test_one_application_plays_two_providers_whatever_a_check_uses(tmp_path, che
     assert_holds_twice(read)
     [warning] = fake_copies.warnings(read)
     assert "only the variables of bank" in warning
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["palm simulate", "pytest -o palm_scenarios=. -p no:anyio -p no:django"])
+def test_warning_about_the_second_copy_is_printed_once(tmp_path, command):
+    read = two_fakes(tmp_path, "fake_bank.py:app", ASKS)
+    arguments = [sys.executable, "-m", *command.split(), read.file]
+    output = subprocess.check_output(arguments, cwd=tmp_path, stderr=subprocess.STDOUT, text=True)
+    assert output.count("only the variables of bank") == 1, output
 
 
 def test_error_explains_a_connection_that_a_program_has_closed(tmp_path):
