@@ -25,6 +25,21 @@ UNIT_TESTS = tuple(f"tests/{name}/" for name in ("core", "fake_etcd", "messaging
 NOT_SAMPLED = ("tests/browser/", "tests/hosts/", "tests/languages/", "tests/released/", "tests/typing/")
 """The folders in which even one test is slow, because it needs a browser, root, a compiler or an earlier release."""
 
+SLOW_FILES = (
+    "tests/check/test_headers.py",
+    "tests/check/test_only.py",
+    "tests/check/test_search.py",
+    "tests/conformance/test_scenarios_real.py",
+    "tests/connectors/test_nights_on_s3.py",
+    "tests/lab/test_determinism.py",
+    "tests/manual/test_property_tests.py",
+    "tests/named_jobs/streams/test_crashes.py",
+    "tests/named_jobs/test_reduction_restarts.py",
+    "tests/testing/web/test_django.py",
+    "tests/testing/web/test_guide.py",
+)
+"""The other files that are not sampled, because one test takes several seconds of CPU time."""
+
 CASES_PER_SAMPLE = 20
 """The release checks run one of this many `long` cases of a test, and at least one."""
 
@@ -45,7 +60,7 @@ def mark_representatives(items: list[pytest.Item]) -> None:
 
 
 def mark_short(items: list[pytest.Item]) -> None:
-    mark_first_cases([item for item in items if not item.nodeid.startswith(NOT_SAMPLED)], "short")
+    mark_first_cases([item for item in items if not item.nodeid.startswith(NOT_SAMPLED + SLOW_FILES)], "short")
     sampled_models = set()
     for item in items:
         if item.nodeid.startswith(UNIT_TESTS):
