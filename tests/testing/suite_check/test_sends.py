@@ -220,6 +220,11 @@ def on_commit(request):
     transaction.on_commit(partial(index.enqueue, Item.objects.create().pk))
     return HttpResponse()
 
+def autocommit(request):
+    for _ in range(2):
+        index.enqueue(Item.objects.create().pk)
+    return HttpResponse()
+
 @transaction.atomic
 def row_lock(request):
     announce(Item.objects.select_for_update().get())
@@ -231,7 +236,7 @@ def cache_lock(request):
         cache.delete("announcing")
     return HttpResponse()
 
-urlpatterns = [path(view.__name__, view) for view in (early, on_commit, row_lock, cache_lock)]
+urlpatterns = [path(view.__name__, view) for view in (early, on_commit, autocommit, row_lock, cache_lock)]
 """
 
 DJANGO_TESTS = """
@@ -306,7 +311,7 @@ def test_on_commit_and_locks_that_the_tests_disable_give_no_error_in_django(tmp_
         "question: disabled lock in POST /cache_lock",
         "question: disabled lock in POST /row_lock",
     ], checked
-    assert "Checked 4 of 4 endpoints" in checked.summary
+    assert "Checked 5 of 5 endpoints" in checked.summary
 
 
 def test_palm_task_is_early_unless_it_is_enqueued_through_the_requests_connection(tmp_path, postgres_url):

@@ -201,10 +201,14 @@ class Runs:
     def with_other_keys(self) -> tuple[Run, dict[Step, list[Fact]]]:
         """Send only the first request, to tables that generate other keys. Also returns the changes at each commit."""
         committed: dict[Step, list[Fact]] = {}
+        unread: list[Step] = []
 
         def read_commit(run: Run, step: Step, phase: Phase) -> None:
+            # This waits for the next step, because SQLite commits `INSERT ... RETURNING` only once its row is fetched.
+            if unread:
+                committed[unread.pop()] = self._read_facts()
             if phase == "after" and not step.is_uncommitted and (step.writes or step.is_in_transaction):
-                committed[step] = self._read_facts()
+                unread.append(step)
 
         async def send(run: Run) -> None:
             with outside_user_code():
