@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import wraps
 from typing import Any, NamedTuple, NoReturn
 
@@ -68,16 +68,6 @@ WRITERS = {
 }
 """The functions that create a file without an audit event, with the position and name of the path's parameter."""
 
-
-_DUCKDB_METHODS = ("append", "checkpoint", "commit", "cursor", "execute", "executemany", "query", "sql", "table")
-_DUCKDB_WRITERS = ("create", "insert", "insert_into", "to_csv", "to_parquet", "write_csv", "write_parquet")
-IN_FORKS = {
-    "duckdb": [
-        *(f"{owner}{name}" for owner in ("", "DuckDBPyConnection.") for name in _DUCKDB_METHODS),
-        *(f"DuckDBPyRelation.{name}" for name in _DUCKDB_WRITERS),
-    ]
-}
-"""Further functions to refuse in a fork of the tests, which inherits their open databases and their real folder."""
 WRITERS_IN_FORKS = {
     "polars": {f"DataFrame.write_{kind}": (1, "file") for kind in ("avro", "csv", "ipc", "json", "ndjson", "parquet")},
     "pyarrow": {"output_stream": (0, "source")},
@@ -86,11 +76,9 @@ WRITERS_IN_FORKS = {
 """Further writers whose files a fork restores. `palm check` can only refuse a path, and has always allowed these."""
 
 
-def refuse_clients(
-    refuse: Callable[[str], NoReturn], set_attribute: SetAttribute, module: Any, others: Sequence[str] = ()
-) -> None:
-    """Make a module's `in_checks`, and `others` of its functions, call `refuse` with their name."""
-    for path in (*CLIENTS[module.__name__].in_checks.split(), *others):
+def refuse_clients(refuse: Callable[[str], NoReturn], set_attribute: SetAttribute, module: Any) -> None:
+    """Make a module's `in_checks` call `refuse` with their name."""
+    for path in CLIENTS[module.__name__].in_checks.split():
         holder, name = holder_of(module, path)
 
         def refused(*args: object, _path: str = path, **options: object) -> NoReturn:
@@ -118,3 +106,16 @@ def watch_writers(on_write: Callable[[str, bool], None], set_attribute: SetAttri
         holder, name = holder_of(module, path)
         if hasattr(holder, name):
             set_attribute(holder, name, watched(getattr(holder, name), position, parameter))
+
+
+def watch_arrow_files(on_write: Callable[[str, bool], None], set_attribute: SetAttribute, pyarrow: Any) -> None:
+    """Do the same as `watch_writers` for `pyarrow.OSFile`, which is a class and also opens files for reading."""
+    real: Any = pyarrow.OSFile
+
+    def create(kind: type, path: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        if mode not in ("r", "rb") and not isinstance(path, int):
+            on_write(os.fsdecode(path), False)
+        return real.__new__(kind, path, mode, *args, **options)
+
+    if isinstance(pyarrow.OSFile, type):  # a test may have mocked it
+        set_attribute(pyarrow, "OSFile", type("OSFile", (real,), {"__new__": create}))

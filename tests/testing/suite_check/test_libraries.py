@@ -41,6 +41,8 @@ from pyarrow.csv import write_csv
 def export(n):
     pyarrow.parquet.write_table(pyarrow.table({"n": [n]}), f"out/{n}.parquet")
     write_csv(pyarrow.table({"n": [n]}), "out/last.csv")
+    with pyarrow.OSFile(f"out/{n}.bin", "wb") as file:
+        file.write(b"rope")
 
 @view
 def dataset(n):
@@ -51,7 +53,7 @@ def dataset(n):
 
     assert (found.status, found.summary) == (0, "0 errors, 0 questions. Checked 1 of 2 endpoints that wrote."), found
     assert "not checked: POST /dataset: it adds files to a dataset from C" in found.text
-    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["6.parquet", "last.csv"]
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["6.bin", "6.parquet", "last.csv"]
     assert (tmp_path / "out" / "last.csv").read_text() == '"n"\n6\n'
     assert len(list((tmp_path / "lake").iterdir())) == 1
 
@@ -104,7 +106,35 @@ def test_each_post_wrote_once():
     found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=tests)
 
     assert (found.status, found.summary) == (0, "0 errors, 0 questions. Checked 0 of 5 endpoints that wrote."), found
-    assert found.text.count("whose changes a replay could not undo") >= 4, found
+    assert found.text.count("whose changes a replay could not undo") == 5, found
+
+
+def test_new_in_memory_duckdb_is_checked_unless_it_needs_a_file(tmp_path):
+    app = """
+import contextlib, duckdb
+
+@view
+def total(n):
+    with duckdb.connect(":memory:") as db:
+        db.cursor().execute("CREATE TABLE t AS SELECT 2 AS n")
+        [(amount,)] = db.sql("SELECT sum(n) FROM t").fetchall()
+    run("UPDATE stock SET count = ?", run("SELECT count FROM stock") + amount)
+
+@view
+def copy(n):
+    with contextlib.suppress(duckdb.Error):
+        duckdb.connect().execute(f"COPY (SELECT 1) TO '{n}.csv'")
+
+@view
+def attach(n):
+    duckdb.connect().execute(f"ATTACH '{n}.duckdb' AS other")
+"""
+
+    found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=posting("total", "copy", "attach"))
+
+    assert "error: race in POST /total" in found.titles, found
+    assert found.text.count("whose changes a replay could not undo") == 2, found
+    assert sorted(path.name for path in tmp_path.glob("[0-9].*")) == ["6.csv", "6.duckdb"]
 
 
 def test_mocked_native_library_is_left_alone(tmp_path):

@@ -11,7 +11,7 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, NoReturn
 
-from palm.sim.libraries import native
+from palm.sim.libraries import duckdb, native
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.patching.imports import when_imported
 from palm.sim.user_code.patching.references import related_modules
@@ -21,7 +21,7 @@ from palm.testing.suite_check.replay.confinement import Parent
 
 def confine_native_libraries(parent: Parent) -> None:
     """Patch the libraries for the rest of the child's life, together with the names that modules have imported."""
-    replacements: dict[Any, object] = {}
+    replacements: dict[Any, Any] = {}
 
     def replace(holder: Any, name: str, replacement: object) -> None:
         original = getattr(holder, name)
@@ -33,10 +33,17 @@ def confine_native_libraries(parent: Parent) -> None:
     def patch(name: str, module: Any) -> None:
         if type(module) is not ModuleType or module.__name__ != name:  # the test has put a fake in its place
             return
-        if name in native.CLIENTS:
-            native.refuse_clients(partial(_refuse, parent), replace, module, native.IN_FORKS.get(name, ()))
+        if name == "duckdb":
+            duckdb.confine(partial(_refuse, parent), replace, module)
+        elif name in native.CLIENTS:
+            native.refuse_clients(partial(_refuse, parent), replace, module)
         else:
             native.watch_writers(partial(_on_write, parent), replace, module)
+        if name == "pyarrow":
+            native.watch_arrow_files(partial(_on_write, parent), replace, module)
+        if name == "lmdb":
+            # An environment inside an object is not replaced below. Its descriptors are gone, so its writes fail.
+            replace(module.Error, "__init__", lambda *args: _refuse(parent, "LMDB"))
 
     # The sandbox already refuses the others, and the application may do without them.
     in_sandbox = {name.partition(".")[0] for name, client in native.CLIENTS.items() if client.in_sandbox}
@@ -47,7 +54,8 @@ def confine_native_libraries(parent: Parent) -> None:
         for name, value in list(vars(module).items()):
             if type(value) in kinds and value in replacements:
                 setattr(module, name, replacements[value])
-            elif type(value) in replacements:
+            elif type(value) in replacements and not issubclass(replacements[type(value)], type(value)):
+                # The class is refused, and not just watched through a subclass.
                 setattr(module, name, _OpenClient(parent, value))
 
 
