@@ -33,7 +33,7 @@ def print_missing_names():
     django.setup()
     modules = [import_module(found.name) for found in pkgutil.walk_packages(libraries.__path__, "palm.sim.libraries.")]
     names = [name for module in modules for name in getattr(module, "PRIVATE_NAMES", ())]
-    for table in (native.WRITERS, native.WRITERS_IN_FORKS, native.IN_FORKS):
+    for table in (native.WRITERS, native.WRITERS_IN_FORKS):
         names += [f"{module}:{path}" for module, paths in table.items() for path in paths]
     installed = [name for name in names if find_spec(re.match(r"\w+", name)[0])]
     assert "django.test.utils:_TestState" in installed
