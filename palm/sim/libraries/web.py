@@ -1,4 +1,4 @@
-"""What the hooks for web frameworks have in common, and those for the clients that suit any framework."""
+"""The common parts of the hooks for web frameworks, and the hooks for clients that suit any framework."""
 
 from __future__ import annotations
 

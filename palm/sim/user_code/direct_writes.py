@@ -20,7 +20,7 @@ _TEXT_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTA
 Line = tuple[str, int]
 
 count = 0
-"""It is never reset, so compare two readings."""
+"""The count is never reset, so compare two readings."""
 reading_lines, writing_lines = Counter[Line](), Counter[Line]()
 """The number of SQL reads and writes that each line of a test function has caused."""
 

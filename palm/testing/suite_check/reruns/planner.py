@@ -30,7 +30,7 @@ _SHARED = "with a simulation that other tests share"
 
 @dataclass(slots=True)
 class WatchedTest:
-    """What is known about the running test. `exclusion` completes the phrase "a test ...", if it is left out."""
+    """The record of the running test. `exclusion` completes the phrase "a test ...", if it is left out."""
 
     test: RepeatableTest
     has_passed: bool = True

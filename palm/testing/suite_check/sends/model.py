@@ -26,7 +26,7 @@ _IDEMPOTENCY = re.compile(r"idempoten|dedup", re.IGNORECASE)
 
 
 class Call(NamedTuple):
-    """What the arguments of a call say about it.
+    """A description of a call, taken from its arguments.
 
     Attributes:
         name: The name for reports, such as `mail`. It contains no data.
