@@ -593,10 +593,12 @@ class Dispatcher:
             beat = self._roster.beat(
                 tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
             )
-            reads: list[Queries[object]] = [self._suspect_sessions(tx), self._probe_if_idle(tx)]
+            # The probe must not come last. When it first runs, Pgpool-II looks up its functions in the same session,
+            # which would then seem idle instead of stalled if this connection were lost.
+            reads: list[Queries[object]] = [self._probe_if_idle(tx), self._suspect_sessions(tx)]
             if self._django:
                 reads.append(self._django.declarations.read(tx))
-            was_listed, is_running, sessions, findings, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
+            was_listed, is_running, findings, sessions, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
             if not was_listed:  # if this dispatcher was taken for dead, a takeover may be in progress
                 is_running = tx.run(self._claims.held(tx, locks=True))
             unknown = is_running.keys() - self._held.ids
