@@ -70,8 +70,8 @@ def explain(table: TaskTable, info: TaskInfo) -> str:
     if info.state == "running" and info.started_at is not None:
         return f"it has been running for {duration_text(max(0, round(now - info.started_at)))}"
     return (
-        f"no dispatcher has claimed it yet: server {server!r} may have no free slot, have just died or be unable to "
-        "reach the registry (etcd), or another server on the route may be missing (see `palm why`)"
+        "no dispatcher has claimed it yet. Either the workers cannot reach the registry (etcd), or "
+        f"server {server!r} is busy or has just died, or another server on the route is missing (see `palm why`)"
     )
 
 

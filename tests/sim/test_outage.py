@@ -166,7 +166,7 @@ def test_first_task_in_an_outage_names_the_registry() -> None:
         sim.client().enqueue("other.run", b"")  # the simulator starts dispatchers at the first task
         sim.run(3)
         sim.registry_down(seconds=60)
-        with pytest.raises(WaitTimeout, match="unable to reach the registry"):
+        with pytest.raises(WaitTimeout, match="cannot reach the registry"):
             sim.client().enqueue(["server.run", "next.run"], b"a").result(timeout=5)
 
 
