@@ -210,3 +210,12 @@ class Hasher(Unloaded): ...
 """)
     report = check_add("import passlib", "self.store.put('n', b'%d' % passlib.Hasher().hash())", "--only-required")
     assert report["checked"] == ["add"], report
+
+
+@pytest.mark.long
+def test_driver_may_be_an_alias_of_another_module(check_add, tmp_path):
+    """As after PyMySQL's `install_as_MySQLdb`."""
+    (tmp_path / "site-packages/pure_driver.py").touch()
+    (tmp_path / "site-packages/MySQLdb.py").write_text("import sys, pure_driver\nsys.modules['MySQLdb'] = pure_driver")
+    report = check_add("import MySQLdb", f"store = self.store\n{INCREMENT}", *RACE)
+    assert kinds(report["errors"]) == ["race"], report

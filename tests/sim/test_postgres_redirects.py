@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import select
 import socket
+import sys
 from contextlib import closing
+from unittest.mock import MagicMock
 
 import asyncpg
 import psycopg
@@ -225,3 +227,12 @@ def test_a_listener_added_to_an_earlier_engine_applies_to_servers():
         event.listen(add.engine, "connect", lambda connection, record: connections.append(connection))
         run(sim, add)
         assert len(connections) == add.engine.pool.checkedin() == 1
+
+
+def test_other_drivers_work_if_the_tests_have_mocked_psycopg2(monkeypatch):
+    monkeypatch.setitem(sys.modules, "psycopg2", MagicMock())
+    monkeypatch.delitem(sys.modules, "psycopg2.extensions")
+    with Simulation() as sim:
+        run(sim, with_engine("psycopg", sim.postgres(setup=create_accounts)))
+        assert query(sim, BALANCE) == 1
+    assert not sys.modules["psycopg2"].mock_calls

@@ -38,11 +38,12 @@ def replace_waits(run: Callable[..., Any], patches: Patches) -> None:
         is_connecting = connection.status == 0  # STATUS_SETUP
         run(steps(), None if is_connecting else connection.fileno(), interval=1.0)
 
+    extensions = import_module("psycopg2.extensions")  # an ImportError if the tests have mocked psycopg2
     psycopg2 = import_module("psycopg2")
     locking = _connection_class(_locked, ("execute", "executemany", "callproc"), ("commit", "rollback", "close"))
     patches.set(psycopg2, "_connect", partial(_connect_as, locking, psycopg2._psycopg._connect))
-    patches.undo.append(partial(psycopg2.extensions.set_wait_callback, psycopg2.extensions.get_wait_callback()))
-    psycopg2.extensions.set_wait_callback(wait)
+    patches.undo.append(partial(extensions.set_wait_callback, extensions.get_wait_callback()))
+    extensions.set_wait_callback(wait)
 
 
 def _locked(real: Callable[..., Any]) -> Callable[..., Any]:

@@ -93,7 +93,8 @@ class Guard:
         def redirect(wanted: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
             return self.postgres_url(), {"options": wanted.get("options"), "hostaddr": LOOPBACK}
 
-        hooks = dict.fromkeys(native.CLIENTS, partial(native.refuse_clients, refuse_client, sandbox.set_permanently))
+        refused = [name for name, client in native.CLIENTS.items() if client.in_checks]
+        hooks = dict.fromkeys(refused, partial(native.refuse_clients, refuse_client, sandbox.set_permanently))
         hooks |= dict.fromkeys(native.WRITERS, partial(native.watch_writers, on_write, sandbox.set_permanently))
         hooks["psycopg"] = partial(psycopg.redirect_connections, redirect, setattr)
         hooks["psycopg.pq"] = partial(psycopg.redirect_libpq, redirect, refuse_libpq, sandbox.set_permanently)

@@ -139,6 +139,7 @@ def attach(n):
 
 def test_mocked_native_library_is_left_alone(tmp_path):
     app = "import lmdb, unittest.mock\nlmdb.open = unittest.mock.Mock()\n@view\ndef save(n): lmdb.open('data')"
+    app += "\nimport sys, types\nsys.modules['pyodbc'] = types.SimpleNamespace(connect=print)"
 
     found = check(tmp_path, "-k post", shop=SHOP + VIEWS + app, test_shop=posting("save"))
 

@@ -26,12 +26,12 @@ def when_imported(hooks: Mapping[str, Hook], on_error: Callable[[str, Exception]
 
     `on_error` receives the module's name and the error of a hook that fails. Without it, the error is raised.
     """
-    patched: set[ModuleType] = set()
+    patched: dict[int, object] = {}  # by id, because a test's fake module, such as a `SimpleNamespace`, has no hash
 
     def patch(name: str, load: Callable[[], object]) -> None:
         load()
-        if (module := sys.modules.get(name)) is not None and module not in patched:
-            patched.add(module)
+        if (module := sys.modules.get(name)) is not None and id(module) not in patched:
+            patched[id(module)] = module
             try:
                 hooks[name](module)
             except Exception as error:  # another version of the library may differ in any way

@@ -115,10 +115,13 @@ class Drivers:
                 request.copies.append(self._postgres.copy(query, is_in_transaction=is_in_transaction))
 
     async def _on_asyncpg(self, connection: Any, sql: str, query: Callable[[str], Any]) -> None:
-        if (request := self._recorder.on_statement(sql, "asyncpg")) is not None:
-            with self._recorder.copying(request):
-                is_open = connection.is_in_transaction()
-                request.copies.append(await self._postgres.acopy(query, is_in_transaction=is_open))
+        if (current := self._recorder.current) is None:
+            return
+        with self._recorder.guarded(current):
+            if (request := self._recorder.on_statement(sql, "asyncpg")) is not None:
+                with self._recorder.copying(request):
+                    is_open = connection.is_in_transaction()
+                    request.copies.append(await self._postgres.acopy(query, is_in_transaction=is_open))
 
     def _patch_mysql(self, module: Any) -> None:
         def on_statement(cursor: Any, sql: Any) -> None:
