@@ -20,6 +20,7 @@ from palm.cli.loading import run_program
 from palm.cli.run_server_arguments import ServerSpec
 from palm.errors import BadRequest, PalmError
 from palm.process.program import Program
+from palm.sim.libraries.django import project as django
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.checker import django_project
 from palm.testing.checker.connections import SetupConnections
@@ -68,7 +69,7 @@ def load_servers(
         lines = str(error), setup_problem, empty_directory_hint(error, guard.project)
         raise BadRequest("\n".join(filter(None, lines))) from error
     guard.files.keep()
-    if task_servers or django_project.has_tasks() or django_project.has_database():
+    if task_servers or django_project.has_tasks() or django.has_database():
         refused_at_import = list(guard.refusals)
         setup = django_project.with_database_and_workers(setup, guard, is_server=not task_servers)
         guard.refusals += refused_at_import
@@ -142,7 +143,7 @@ def _load_setup(name: str, folder: str) -> Setup:
         folder, module = str(Path(folder, module).parent), Path(module).stem
         sys.path.append(folder)
     try:
-        setup: Setup = getattr(django_project.importing_models(lambda: _import_from(folder, module)), function)
+        setup: Setup = getattr(django.importing_models(lambda: _import_from(folder, module)), function)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         raise BadRequest(f"--setup {name} does not load: {describe_error(error)}") from error
     return setup

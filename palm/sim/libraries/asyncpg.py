@@ -22,6 +22,8 @@ PRIVATE_NAMES = {
     **{f"asyncpg:Pool.{name}": "a new pool needs the same callback" for name in ("_init", "_setup")},
     **{f"asyncpg:Pool.{name}": "older versions have no method for it" for name in ("_closed", "_closing", "_maxsize")},
 }
+POOL_RESET = "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL;"
+"""The statements that a pool sends when it gets a connection back."""
 
 
 def redirect_connections(redirect: Redirect, set_attribute: SetAttribute, asyncpg: Any) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import wraps
 from typing import Any
 
 from palm.sim.libraries.web import without_converters
+from palm.sim.libraries.wrappers import calling_after, calling_first
 
 OWN_KEYS = ("werkzeug.request", "werkzeug.socket", "werkzeug.debug.preserve_context", "flask._preserve_context")
 """The entries of a WSGI environment that belong to one call, or make Flask keep its context for the test."""
@@ -15,37 +15,27 @@ OWN_KEYS = ("werkzeug.request", "werkzeug.socket", "werkzeug.debug.preserve_cont
 
 def watch_routes(on_route: Callable[[str], None], routing: Any) -> None:
     """Observe the application's own match. Matching again would run its converters, which may query a database."""
-    real = routing.MapAdapter.match
 
-    @wraps(real)
-    def match(adapter: Any, *args: Any, **options: Any) -> Any:
-        found = real(adapter, *args, **options)
+    def after(found: Any, adapter: Any, *args: object) -> None:
         if isinstance(found[0], routing.Rule):
             on_route(adapter.script_name.rstrip("/") + without_converters(found[0].rule))
-        return found
 
-    routing.MapAdapter.match = match
+    routing.MapAdapter.match = calling_after(after, routing.MapAdapter.match)
 
 
 def watch_views(on_view: Callable[[Any], None], flask: Any) -> None:
-    real, request = flask.Flask.full_dispatch_request, flask.request
+    request = flask.request
 
-    @wraps(real)
-    def full_dispatch_request(app: Any, *args: Any, **options: Any) -> Any:
-        __tracebackhide__ = True
+    def before(app: Any, _: object) -> None:
         if request:
             on_view(app.view_functions.get(request.endpoint))
-        return real(app, *args, **options)
 
-    flask.Flask.full_dispatch_request = full_dispatch_request
+    flask.Flask.full_dispatch_request = calling_first(before, flask.Flask.full_dispatch_request)
 
 
-def watch_handled_errors(report: Callable[[BaseException], None]) -> None:
+def watch_errors(on_raised: Callable[[BaseException], None], on_unhandled: Callable[[BaseException], None]) -> None:
+    """Report an exception before the application's handlers get it, and again if Flask has to turn it into a 500."""
     if (flask := sys.modules.get("flask")) is not None:
-        real = flask.Flask.handle_exception  # older versions have signals only if blinker is installed
-
-        def handle_exception(app: Any, error: BaseException) -> Any:
-            report(error)
-            return real(app, error)
-
-        flask.Flask.handle_exception = handle_exception
+        kind = flask.Flask  # older versions have signals only if blinker is installed
+        kind.handle_user_exception = calling_first(lambda app, error: on_raised(error), kind.handle_user_exception)
+        kind.handle_exception = calling_first(lambda app, error: on_unhandled(error), kind.handle_exception)

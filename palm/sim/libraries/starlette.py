@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 from palm.sim.libraries.web import Wrap, wrap_transport
+from palm.sim.libraries.wrappers import running_inside
 
-PRIVATE_NAMES = {"starlette.testclient:_TestClientTransport": "it calls the application, with all its middleware"}
+PRIVATE_NAMES = {
+    "starlette.testclient:_TestClientTransport": "it calls the application, with all its middleware",
+    "starlette.routing:Router.lifespan": "it runs from an application's startup until its shutdown",
+}
 
 
 def wrap_test_client(wrap: Wrap, testclient: Any) -> None:
     wrap_transport(wrap, testclient._TestClientTransport, "handle_request")
+
+
+def wrap_lifespans(around: Callable[[], AbstractContextManager[None]], routing: Any) -> None:
+    routing.Router.lifespan = running_inside(lambda *args: around(), routing.Router.lifespan)
 
 
 def route_of(path: str, scope: dict[str, Any]) -> str:

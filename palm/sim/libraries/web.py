@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import re
+import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
+
+from palm.sim.libraries.wrappers import calling_after, resembling
 
 Wrap = Callable[[Any, Any], Any]
 """Receives a WSGI or ASGI application and the function that runs it. Returns a function to call in place of that."""
 
 _CONVERTER = re.compile(r"<[^<>]+:(\w+)>")
+_RESPONSE_CLASSES = (("django.http.response", "HttpResponseBase"), ("starlette.responses", "Response"))
 
 
 def without_converters(route: str) -> str:
     """Turn `/tags/<int:pk>` into `/tags/<pk>`."""
     return _CONVERTER.sub(r"<\1>", route)
+
+
+def watch_responses(on_status: Callable[[int], None]) -> None:
+    """Report the status of each new response of Django or Starlette, while the code that creates it is running."""
+    for module, name in _RESPONSE_CLASSES:
+        if module in sys.modules:
+            kind = getattr(sys.modules[module], name)
+            kind.__init__ = calling_after(lambda _, response, *args: on_status(response.status_code), kind.__init__)
 
 
 def wrap_calls(wrap: Wrap, class_name: str, module: Any) -> None:
@@ -29,12 +40,7 @@ def wrap_calls(wrap: Wrap, class_name: str, module: Any) -> None:
         __tracebackhide__ = True
         return wrap(app, partial(real, app))(*args, **options)
 
-    async def call_async(app: Any, *args: Any, **options: Any) -> Any:
-        __tracebackhide__ = True
-        return await call(app, *args, **options)
-
-    # Servers inspect this method to tell the version of ASGI.
-    kind.__call__ = wraps(real)(call_async if inspect.iscoroutinefunction(real) else call)
+    kind.__call__ = resembling(real, call)
 
 
 def wrap_transport(wrap: Wrap, kind: Any, method: str) -> None:
@@ -49,11 +55,7 @@ def wrap_transport(wrap: Wrap, kind: Any, method: str) -> None:
             transport.app = app
         return real(transport, request)
 
-    async def handle_async(transport: Any, request: Any) -> Any:
-        __tracebackhide__ = True
-        return await handle(transport, request)
-
-    setattr(kind, method, wraps(real)(handle_async if inspect.iscoroutinefunction(real) else handle))
+    setattr(kind, method, resembling(real, handle))
 
 
 def wrap_httpx(wrap_wsgi: Wrap, wrap_asgi: Wrap, httpx: Any) -> None:

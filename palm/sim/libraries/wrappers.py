@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from functools import cache, wraps
 from typing import Any
 
@@ -28,21 +29,56 @@ def loaded_class(module: str, name: str) -> type | None:
     return kind if isinstance(kind, type) else None  # a test may have mocked it
 
 
-def calling_first(on_statement: Callable[[Any, Any], None], real: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a driver's method, so that `on_statement` first receives the object and the first argument."""
+def resembling(real: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a wrapper the metadata of `real`, and make it async if that is. ASGI servers and mocks inspect both."""
+
+    async def async_wrapper(*args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        return await wrapper(*args, **options)
+
+    return wraps(real)(async_wrapper if inspect.iscoroutinefunction(real) else wrapper)
+
+
+def calling_first(before: Callable[[Any, Any], None], real: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method, so that `before` first receives the object and the first argument, such as a statement."""
+
+    def method(self: Any, /, *args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        before(self, statement_among(args, options))
+        return real(self, *args, **options)
+
+    return resembling(real, method)
+
+
+def calling_after(after: Callable[..., None], real: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a blocking method, so that `after` receives its result, the object and the positional arguments."""
 
     @wraps(real)
-    def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
+    def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        on_statement(cursor, statement_among(args, options))
-        return real(cursor, *args, **options)
+        result = real(*args, **options)
+        after(result, *args)
+        return result
+
+    return method
+
+
+def running_inside(around: Callable[..., AbstractContextManager[None]], real: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function, so that it runs inside the context manager that `around` returns for the same arguments."""
 
     @wraps(real)
-    async def async_method(*args: Any, **options: Any) -> Any:
+    def call(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        return await method(*args, **options)
+        with around(*args, **options):
+            return real(*args, **options)
 
-    return async_method if inspect.iscoroutinefunction(real) else method
+    @wraps(real)
+    async def async_call(*args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        with around(*args, **options):
+            return await real(*args, **options)
+
+    return async_call if inspect.iscoroutinefunction(real) else call
 
 
 def statement_among(args: tuple[Any, ...], options: dict[str, Any]) -> Any:

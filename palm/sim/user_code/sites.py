@@ -16,6 +16,7 @@ from functools import lru_cache
 from types import CodeType, FrameType
 from typing import NamedTuple
 
+from palm.sim.libraries.django import web as django
 from palm.sim.user_code.origin import SUSPENSION, SourceLine, suspended_frames
 from palm.sim.user_code.user_files import is_library, is_user_file, is_users_class
 
@@ -23,7 +24,7 @@ _DISPATCHERS = ("dispatch", "dispatch_request")
 """The methods in which the class-based views of Django, Starlette and Flask choose the method for a request."""
 _SIGNATURES = ({"environ", "start_response"}, {"scope", "receive", "send"})
 """The parameters of a WSGI and of an ASGI application, whatever its framework."""
-_FOREIGN_STACKS = ("palm.sim.kernel", "asgiref.current_thread_executor")
+_FOREIGN_STACKS = ("palm.sim.kernel", django.EXECUTOR_MODULE)
 """The modules that run an operation on the stack of unrelated code: the test's, or that of a waiting middleware."""
 
 
@@ -67,10 +68,10 @@ def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
     for frame, number in frames:
         file = frame.f_globals.get("__file__") or "<none>"  # reading `f_code` would call the audit hooks
         if is_user_file(file):
-            if not _is_query_wrapper(frame):
+            if not django.is_query_wrapper(frame):
                 lines.insert(0, SourceLine(frame.f_code.co_filename, number))
         elif is_library(file):
-            if _passes_request_on(frame):
+            if django.is_handler_frame(frame) or _is_entry_point(frame.f_code):
                 if len(lines) == 1 and "get_response(request" in lines[0].text:
                     return Site()  # Django runs the next handler in another thread, so it has no frame here
                 return Site(tuple(lines), _view_of(frame, in_libraries, has_lines=bool(lines)))
@@ -92,17 +93,6 @@ def _running_frames() -> Iterator[tuple[FrameType, int]]:
         frame = frame.f_back
     if (suspension := SUSPENSION.get()) is not None:
         yield from suspended_frames(suspension.coroutine)
-
-
-def _is_query_wrapper(frame: FrameType) -> bool:
-    """Whether Django called the frame for `connection.execute_wrapper`, with which a middleware sees every query."""
-    return frame.f_back is not None and frame.f_back.f_globals.get("__name__") == "django.db.backends.utils"
-
-
-def _passes_request_on(frame: FrameType) -> bool:
-    if str(frame.f_globals.get("__name__")).startswith("django.core.handlers."):
-        return True
-    return _is_entry_point(frame.f_code)
 
 
 @lru_cache(maxsize=4096)

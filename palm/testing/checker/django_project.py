@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
 from importlib import import_module
-from types import ModuleType
 from typing import Any, get_type_hints
 
 import msgspec
@@ -20,7 +19,8 @@ import msgspec
 from palm.errors import BadRequest
 from palm.journal import sqlite as sqlite_journal
 from palm.runtime.user_code.declarations.rpc import rpc
-from palm.sim.libraries.django.project import close_django_connections
+from palm.sim.libraries.django.project import close_django_connections, is_installed, is_set_up, migrate
+from palm.sim.libraries.django.tasks import MODULES as TASK_MODULES
 from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.checker.guard import Guard
@@ -30,34 +30,12 @@ from palm.testing.simulate import Simulation
 
 SETTINGS = "DJANGO_SETTINGS_MODULE"
 
-_NEEDS_SETUP = ("AppRegistryNotReady", "ImproperlyConfigured")
 _RUN_OPTIONS = ("retries", "backoff", "max_backoff", "retry_on", "at_most_once")
-
-
-def importing_models(load: Callable[[], ModuleType]) -> ModuleType:
-    """Import a module. If that needs Django to be set up, do so and try again."""
-    try:
-        return load()
-    except Exception as error:  # re-raised, unless it is one of Django's
-        if type(error).__name__ not in _NEEDS_SETUP:
-            raise
-    import_module("django").setup()
-    return load()
-
-
-def has_database() -> bool:
-    """Whether Django has been set up with a database."""
-    databases = import_module("django.conf").settings.DATABASES.values() if _is_set_up() else ()
-    return any(database.get("ENGINE") not in (None, "", "django.db.backends.dummy") for database in databases)
 
 
 def has_tasks() -> bool:
     """Whether Django has been set up with PALM's task backend."""
-    return _is_set_up() and import_module("django.apps").apps.is_installed("palm.django")
-
-
-def _is_set_up() -> bool:
-    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
+    return is_set_up() and is_installed("palm.django")
 
 
 def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
@@ -71,8 +49,7 @@ def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
     except Exception as error:  # whatever a user's file raises is shown as one error
         raise BadRequest(f"module {name!r} does not import: {describe_error(error)}") from error
     values = vars(module)
-    task_modules = ("django.tasks.base", "django_tasks.base")
-    task_types = tuple(sys.modules[base].Task for base in task_modules if base in sys.modules)
+    task_types = tuple(sys.modules[base].Task for base in TASK_MODULES if base in sys.modules)
     tasks = {key: value for key, value in values.items() if issubclass(type(value), task_types)}
     classes = [value for value in values.values() if type(value) is type and value.__module__ == name]
     if not tasks or any(base.__name__ == "RegisteredServer" for cls in classes for base in cls.__mro__):
@@ -150,7 +127,7 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_server: b
         with Simulation() as sim, guard.serving(sim):
             for connection in connections.all():
                 if migrates and connection.vendor == "sqlite":
-                    _migrate(connection.alias)
+                    migrate(connection.alias)
             close_django_connections()
             files = guard.files.save()
             prepare(sim, migrates=migrates)
@@ -192,17 +169,8 @@ def _backends() -> dict[str, Any]:
     return dict(import_module("palm.django.backend").palm_backends()) if has_tasks() else {}
 
 
-def _migrate(alias: str) -> None:
-    translation = import_module("django.utils.translation")
-    translation.deactivate_all()  # or the command loads the catalogs, which Django 2 cannot do on Python 3.11
-    try:
-        import_module("django.core.management").call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
-    finally:
-        translation.deactivate()
-
-
 def _migrate_default(url: str) -> None:
-    _migrate("default")
+    migrate("default")
 
 
 def _on_enqueued(sim: Simulation, guard: Guard, sender: type, task_result: Any, **others: object) -> None:

@@ -15,6 +15,7 @@ from itertools import pairwise, product, starmap, takewhile
 from math import inf
 from typing import NamedTuple
 
+from palm.sim.libraries import asyncpg
 from palm.sim.timeline.model import START, Execution, Step
 from palm.testing.checker.trials import Trial
 from palm.testing.explorer.injector import MILLISECONDS
@@ -23,11 +24,10 @@ from palm.testing.explorer.plan import Plan
 _STORES = frozenset({"sqlite", "postgres", "redis", "store"})
 """The kinds of step that cannot affect those of another of these kinds."""
 _BOOKKEEPING = re.compile(r"(?i)(BEGIN(?! IMMEDIATE| EXCLUSIVE)|SAVEPOINT|RELEASE)\b[^;]*;?")
+"""Unlike `is_transaction_control`, this matches no statement that takes or releases a lock."""
 _BLOCKS_NO_READER = re.compile(r"(?is)(?!.*unlock)(BEGIN IMMEDIATE|DELETE|INSERT|SELECT|UPDATE|WITH)\b[^;]*;?")
 _LOCKS_OR_CALLS = re.compile(r"(?i)\bFOR\s|\b(?!(avg|cast|coalesce|count|exists|lower|max|min|sum)\()\w+\(")
 """Matches a query with which PostgreSQL may do more than read."""
-_POOL_RESET = "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL;"
-"""The statements that asyncpg's pool sends when it gets a connection back."""
 _MAY_LOCK_SESSION = re.compile(r"(?i)advisory_lock|^(CALL|DO)\b|^SELECT (\* FROM )?(?!count|max|min|sum)[\w.]+ ?\(")
 
 Access = Enum("Access", "NONE READ UNCOMMITTED VISIBLE")
@@ -156,8 +156,8 @@ def _access_of(step: Step) -> Access:
     earlier = (_access_of(other) for other in own if other.index < step.index)
     if step.kind == "postgres" and text.upper().removesuffix(";") in ("COMMIT", "ROLLBACK"):
         return Access.NONE if all(access in (Access.NONE, Access.READ) for access in earlier) else Access.VISIBLE
-    if text == _POOL_RESET:
-        others = (sql for other in own for sql, _ in other.statements if sql != _POOL_RESET)
+    if text == asyncpg.POOL_RESET:
+        others = (sql for other in own for sql, _ in other.statements if sql != asyncpg.POOL_RESET)
         return Access.VISIBLE if any(map(_MAY_LOCK_SESSION.search, others)) else Access.NONE
     if stays_open and _BOOKKEEPING.fullmatch(text):
         return Access.NONE

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from palm import errors
 from palm.core.application_errors import label_of
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries.sqlalchemy.engines import ASYNCPG_DIALECT
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.model import START, Execution, Step
@@ -423,7 +424,7 @@ class _Caller:
         if drops and retried.error and _CLOSED_CONNECTION.search(retried.value):
             # A refusal raises from the transport's `write`, which a real one never does. SQLAlchemy therefore keeps an
             # asyncpg connection that it would have replaced. A lost reply shows what it really does.
-            if "lose-reply" in drops or "sqlalchemy.dialects.postgresql.asyncpg" not in retried.value:
+            if "lose-reply" in drops or ASYNCPG_DIALECT not in retried.value:
                 self._trial.stale_connection = f"{retried.error}: {retried.value}"
             # The closed connection would hide what the retry does on a working instance.
             for instance in list(self._sim.cluster.instances[self._subject.name]):

@@ -7,18 +7,63 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 from palm.sim.libraries.wrappers import (
     calling_first,
 )
 
-PRIVATE_NAMES = {"django.test.utils:_TestState": "it has the mail settings that the test runner has replaced"}
+PRIVATE_NAMES = {
+    "django.test.utils:_TestState": "it has the mail settings that the test runner has replaced",
+    "pytest_django.fixtures:_django_db_helper": "see `DB_FIXTURE`",
+}
+DB_FIXTURE = "_django_db_helper"
+"""The fixture behind pytest-django's mark `django_db`. It must be set up before `sim.postgres()` replaces Django's
+connection, and torn down after the simulation has restored it.
+"""
+_NEEDS_SETUP = ("AppRegistryNotReady", "ImproperlyConfigured")
 _IN_MEMORY = "django.core.mail.backends.locmem.EmailBackend"
 
 
 def is_configured() -> bool:
     return "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
+
+
+def is_set_up() -> bool:
+    apps = getattr(sys.modules.get("django.apps"), "apps", None)
+    return apps is not None and bool(apps.ready)
+
+
+def is_installed(app: str) -> bool:
+    return bool(sys.modules["django.apps"].apps.is_installed(app))
+
+
+def has_database() -> bool:
+    """Whether Django has been set up with a database."""
+    databases = import_module("django.conf").settings.DATABASES.values() if is_set_up() else ()
+    return any(database.get("ENGINE") not in (None, "", "django.db.backends.dummy") for database in databases)
+
+
+def importing_models(load: Callable[[], ModuleType]) -> ModuleType:
+    """Import a module. If that needs Django to be set up, do so and try again."""
+    try:
+        return load()
+    except Exception as error:  # re-raised, unless it is one of Django's
+        if type(error).__name__ not in _NEEDS_SETUP:
+            raise
+    import_module("django").setup()
+    return load()
+
+
+def migrate(alias: str) -> None:
+    translation = import_module("django.utils.translation")
+    translation.deactivate_all()  # or the command loads the catalogs, which Django 2 cannot do on Python 3.11
+    try:
+        import_module("django.core.management").call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+    finally:
+        translation.deactivate()
 
 
 def application_zone() -> str:
@@ -32,6 +77,11 @@ def application_zone() -> str:
 def close_django_connections() -> None:
     with suppress(Exception):  # Django is not in use, or has no settings yet
         sys.modules["django.db"].connections.close_all()
+
+
+def django_outbox() -> list[Any]:
+    """Without `sim.smtp`, Django's tests keep their mail in memory."""
+    return list(getattr(sys.modules.get("django.core.mail"), "outbox", ()))
 
 
 def restore_django_backend() -> Callable[[], object]:

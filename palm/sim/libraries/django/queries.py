@@ -8,6 +8,9 @@ from contextlib import AbstractContextManager
 from importlib import import_module
 from typing import Any
 
+from palm.sim.libraries.django.project import is_set_up
+from palm.sim.libraries.wrappers import calling_after
+
 PRIVATE_NAMES = {
     "django.db.models.sql.compiler:SQLCompiler.execute_sql": "it runs every query, and still knows of its lock",
     "django.db.models.sql.query:Query.select_for_update": "the SQL for SQLite has no trace of the lock",
@@ -16,10 +19,9 @@ PRIVATE_NAMES = {
 
 def model_names() -> dict[str, str]:
     """Return the name of each table's model class."""
-    apps = getattr(sys.modules.get("django.apps"), "apps", None)
-    if apps is None or not apps.ready:
+    if not is_set_up():
         return {}
-    models = (model for of_app in apps.all_models.values() for model in of_app.values())
+    models = (model for of_app in sys.modules["django.apps"].apps.all_models.values() for model in of_app.values())
     return {model._meta.db_table: model.__name__ for model in models if not model._meta.proxy}
 
 
@@ -41,13 +43,9 @@ def watch_dropped_locks(
         with locking("select_for_update()", not compiler.connection.get_autocommit()):
             return real_execute(compiler, *args, **options)
 
-    def releasing(real: Callable[..., None]) -> Callable[..., None]:
-        def end(connection: Any, *savepoint: str) -> None:
-            real(connection, *savepoint)
-            on_release(*savepoint)
-
-        return end
+    def release(result: None, connection: Any, *savepoint: str) -> None:
+        on_release(*savepoint)
 
     compiler_class.execute_sql = execute_sql
     for name in ("commit", "rollback", "savepoint_rollback"):
-        setattr(backend.DatabaseWrapper, name, releasing(getattr(backend.DatabaseWrapper, name)))
+        setattr(backend.DatabaseWrapper, name, calling_after(release, getattr(backend.DatabaseWrapper, name)))

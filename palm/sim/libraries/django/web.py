@@ -7,10 +7,11 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from types import FrameType
 from typing import Any
 
-from palm.sim.libraries.web import without_converters
+from palm.sim.libraries.web import Wrap, without_converters, wrap_calls
+from palm.sim.libraries.wrappers import calling_after
 
 PRIVATE_NAMES = {
     "django.core.handlers.base:BaseHandler.resolve_request": "every handler finds its view with it",
@@ -18,7 +19,11 @@ PRIVATE_NAMES = {
     "django.test.client:AsyncClientHandler": "likewise, for ASGI",
     "django.test.client:FakePayload": "the body of a test client's request",
     "rest_framework.test:ForceAuthClientHandler._force_user": "each request needs its own copy of the user",
+    "django.test.client:_body_file": "see `BODY_KEY`",
+    "django.db.backends.utils:CursorWrapper": "its module calls the functions of `execute_wrapper`",
+    "asgiref.current_thread_executor:CurrentThreadExecutor": "it runs a view on the stack of a waiting middleware",
 }
+EXECUTOR_MODULE = "asgiref.current_thread_executor"
 BODY_KEY = "_body_file"
 """The entry of an ASGI scope in which the async test client passes the body."""
 
@@ -27,16 +32,17 @@ _NAMED_GROUP = re.compile(r"\(\?P<(\w+)>(?:\[[^\]]*\]|\([^()]*\)|[^()])*\)")
 
 def watch_matches(on_match: Callable[[Any], None], base: Any) -> None:
     """Report the `ResolverMatch` of each request."""
-    real = base.BaseHandler.resolve_request
+    handler = base.BaseHandler
+    handler.resolve_request = calling_after(lambda match, *args: on_match(match), handler.resolve_request)
 
-    @wraps(real)
-    def resolve_request(handler: Any, request: Any) -> Any:
-        __tracebackhide__ = True
-        match = real(handler, request)
-        on_match(match)
-        return match
 
-    base.BaseHandler.resolve_request = resolve_request
+def is_handler_frame(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("django.core.handlers.")
+
+
+def is_query_wrapper(frame: FrameType) -> bool:
+    """Whether Django called the frame for `connection.execute_wrapper`, with which a middleware sees every query."""
+    return frame.f_back is not None and frame.f_back.f_globals.get("__name__") == "django.db.backends.utils"
 
 
 def route_of(match: Any) -> str:
@@ -52,6 +58,11 @@ def watch_handled_errors(report: Callable[[BaseException], None]) -> None:
 
     if (signals := sys.modules.get("django.core.signals")) is not None:
         signals.got_request_exception.connect(on_signal, weak=False)
+
+
+def wrap_test_handlers(wrap: Wrap, wrap_async: Wrap, client: Any) -> None:
+    wrap_calls(wrap, "ClientHandler", client)
+    wrap_calls(wrap_async, "AsyncClientHandler", client)
 
 
 def is_test_handler(app: Any) -> bool:

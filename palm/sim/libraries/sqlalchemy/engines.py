@@ -22,7 +22,15 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.patching.patches import Patches
 
+ASYNCPG_DIALECT = "sqlalchemy.dialects.postgresql.asyncpg"
+"""The module that the text of an error names if the driver is asyncpg."""
+PRIVATE_NAMES = {"sqlalchemy.util:greenlet_spawn": "only inside it can a blocking method use an async driver"}
+
 engine_class = partial(loaded_class, "sqlalchemy.engine.base", "Engine")
+
+
+async def call_with_async_driver(function: Callable[..., Any], *args: Any) -> Any:
+    return await sys.modules["sqlalchemy.util"].greenlet_spawn(function, *args)
 
 
 def has_own_pool(engine: Any) -> bool:

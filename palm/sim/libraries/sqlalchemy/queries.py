@@ -7,6 +7,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from typing import Any
 
+from palm.sim.libraries.wrappers import calling_after
+
 PRIVATE_NAMES = {
     "sqlalchemy.orm.mapper:_all_registries": "no public function lists the mapped classes",
     "sqlalchemy.sql.selectable:Select._for_update_arg": "the SQL for SQLite has no trace of the lock",
@@ -44,13 +46,9 @@ def watch_dropped_locks(
         with locking("with_for_update()", not is_autocommit):
             return real_execute(dialect, cursor, statement, parameters, context)
 
-    def releasing(real: Callable[..., None]) -> Callable[..., None]:
-        def end(dialect: Any, connection: Any, *savepoint: str) -> None:
-            real(dialect, connection, *savepoint)
-            on_release(*savepoint)
-
-        return end
+    def release(result: None, dialect: Any, connection: Any, *savepoint: str) -> None:
+        on_release(*savepoint)
 
     module.SQLiteDialect.do_execute = do_execute
     for name in ("do_commit", "do_rollback", "do_rollback_to_savepoint"):
-        setattr(module.SQLiteDialect, name, releasing(getattr(module.SQLiteDialect, name)))
+        setattr(module.SQLiteDialect, name, calling_after(release, getattr(module.SQLiteDialect, name)))

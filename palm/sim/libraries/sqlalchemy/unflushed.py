@@ -6,9 +6,10 @@ import copy
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
-from functools import wraps
 from importlib import import_module
 from typing import Any, NamedTuple
+
+from palm.sim.libraries.wrappers import running_inside
 
 PRIVATE_NAMES = {"sqlalchemy.orm.session:_sessions": "the only list of the open sessions"}
 MODULE = "sqlalchemy.orm.session"
@@ -40,15 +41,7 @@ class RowEdit(NamedTuple):
 
 
 def wrap_flushes(around: Callable[[Any], AbstractContextManager[None]], module: Any) -> None:
-    real = module.Session.flush
-
-    @wraps(real)
-    def flush(session: Any, *args: Any, **options: Any) -> Any:
-        __tracebackhide__ = True
-        with around(session):
-            return real(session, *args, **options)
-
-    module.Session.flush = flush
+    module.Session.flush = running_inside(lambda session, *args, **options: around(session), module.Session.flush)
 
 
 def open_sessions() -> list[Any]:

@@ -5,14 +5,11 @@ Only changed rows and columns count, because a test's database is mostly fixture
 
 from __future__ import annotations
 
-import base64
-import json
-import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
+from palm.sim.libraries.django import sessions
 from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
 from palm.testing.checking.facts import MARK, Fact, parse
 
@@ -137,18 +134,11 @@ def _comparable(table: str, row: Row) -> Row:
         if value is None or value == "":
             # A column that varies is masked as a whole, but a missing password hash must still show.
             content[column + IS_EMPTY] = value
-        elif (table, column) == ("django_session", "session_data"):
-            content[column] = _django_session(value)
+        elif (table, column) == (sessions.TABLE, sessions.DATA_COLUMN):
+            # Its compression would defeat the masks, and it alone shows that a login link worked twice.
+            content[column] = sessions.decode(value)
         elif isinstance(value, bytes) or (isinstance(value, str) and value.startswith(("{", "["))):
             content[column] = parse(value) or str(value)
         else:
             content[column] = value
     return content
-
-
-def _django_session(text: str) -> Any:
-    """Decode a session. Its compression would defeat the masks, and it alone shows that a login link worked twice."""
-    with suppress(ValueError, zlib.error):
-        data = base64.urlsafe_b64decode(text.lstrip(".").partition(":")[0] + "==")
-        return json.loads(zlib.decompress(data) if text.startswith(".") else data)
-    return text

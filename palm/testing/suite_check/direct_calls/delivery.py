@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from palm.errors import Retry
+from palm.sim.libraries.django import project as django
 from palm.sim.user_code.user_files import raised_at
 
 RETURNED, RAISED, WANTS_RETRY = 200, 409, 429
@@ -42,7 +43,7 @@ class Delivery:
             self._call()
         except Exception as error:  # the function's own
             status = self._status_of(error)
-        if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        if django.is_configured():
             sys.modules["django.db"].connections.close_all()  # as a worker does
         start_response(f"{status} -", [])
         return []

@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial, wraps
+from functools import partial
 from types import MethodType
 from typing import Any
 
@@ -14,6 +14,9 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import unserved
+from palm.sim.libraries.django import tasks as django_tasks
+from palm.sim.libraries.django.project import is_installed
+from palm.sim.libraries.wrappers import running_inside
 from palm.sim.user_code.patching.imports import Hook
 from palm.sim.user_code.user_files import is_user_file
 from palm.testing.suite_check.direct_calls.delivery import RETURNED, Delivery
@@ -34,8 +37,7 @@ class FunctionHooks:
         self._wrappers: dict[Callable[..., Any], Callable[..., Any]] = {}
         self.hooks: dict[str, Hook] = {
             "palm.server.servers": self._patch_servers,
-            "django.tasks.base": self._patch_django,
-            "django_tasks.base": self._patch_django,
+            **dict.fromkeys(django_tasks.MODULES, partial(django_tasks.replace_functions, self._recorded_django_task)),
             "celery.app.task": self._patch_celery,
         }
 
@@ -54,15 +56,8 @@ class FunctionHooks:
 
         module.RegisteredServer.__getattribute__ = get_attribute
 
-    def _patch_django(self, module: Any) -> None:
-        real = module.Task.__post_init__
-
-        def post_init(task: Any) -> None:
-            real(task)
-            # Tests call `func` too, and not only `call` and `enqueue`.
-            object.__setattr__(task, "func", self._recorded_once(task.func, partial(_of_django_task, task)))
-
-        module.Task.__post_init__ = post_init
+    def _recorded_django_task(self, task: Any) -> Callable[..., Any]:
+        return self._recorded_once(task.func, partial(_of_django_task, task))
 
     def _patch_celery(self, module: Any) -> None:
         real = module.Task.bind.__func__
@@ -88,19 +83,7 @@ class FunctionHooks:
         return self._wrappers[real]
 
     def _recorded(self, real: Callable[..., Any], describe: Callable[..., Delivery]) -> Callable[..., Any]:
-        @wraps(real)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            __tracebackhide__ = True
-            with self._recording(real, partial(describe, *args, **kwargs)):
-                return real(*args, **kwargs)
-
-        @wraps(real)
-        async def async_call(*args: Any, **kwargs: Any) -> Any:
-            __tracebackhide__ = True
-            with self._recording(real, partial(describe, *args, **kwargs)):
-                return await real(*args, **kwargs)
-
-        return async_call if inspect.iscoroutinefunction(real) else call
+        return running_inside(lambda *args, **kwargs: self._recording(real, partial(describe, *args, **kwargs)), real)
 
     @contextmanager
     def _recording(self, real: Callable[..., Any], describe: Callable[[], Delivery]) -> Iterator[None]:
@@ -131,7 +114,7 @@ def _of_method(method: Callable[..., Any], server: Any, /, *args: Any, **kwargs:
 
 def _of_django_task(task: Any, /, *args: Any, **kwargs: Any) -> Delivery:
     # The tests' settings have another backend than production, but the same apps.
-    has_palm = sys.modules["django.apps"].apps.is_installed("palm.django")
+    has_palm = is_installed("palm.django")
     return Delivery(task.module_path, task.func, args, kwargs, has_palm and not getattr(task, "at_most_once", False))
 
 

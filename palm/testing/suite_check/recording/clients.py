@@ -34,8 +34,9 @@ class Clients:
         self._running_lifespans = 0
         wsgi, asgi = (partial(self._wrap, record) for record in (self._record_wsgi, self._record_asgi))
         wsgi_entry, asgi_entry = (partial(wrap, is_client_known=False) for wrap in (wsgi, asgi))
+        django_wraps = (partial(self._wrap, record) for record in (self._record_django, self._record_async_django))
         self.hooks: dict[str, Hook] = {
-            "django.test.client": self._patch_django,
+            "django.test.client": partial(django.wrap_test_handlers, *django_wraps),
             "werkzeug.test": self._patch_werkzeug,
             "webtest.lint": partial(web.wrap_webtest, wsgi),
             "starlette.testclient": partial(starlette.wrap_test_client, asgi),
@@ -45,7 +46,7 @@ class Clients:
             "django.core.handlers.asgi": partial(web.wrap_calls, asgi_entry, "ASGIHandler"),
             "flask.app": partial(web.wrap_calls, wsgi_entry, "Flask"),
             "starlette.applications": partial(web.wrap_calls, asgi_entry, "Starlette"),
-            "starlette.routing": self._patch_lifespan,
+            "starlette.routing": partial(starlette.wrap_lifespans, self._around_lifespan),
             "ninja.operation": partial(ninja.wrap_views, self._around_ninja_view),
             **Endpoints(recorder).hooks,
         }
@@ -139,25 +140,15 @@ class Clients:
                     request.route, request.is_route_new = route or request.route, not route
                     request.view = request.view or view_name(scope.get("endpoint"))
 
-    def _patch_lifespan(self, module: Any) -> None:
-        real = module.Router.lifespan
-
-        @wraps(real)
-        async def lifespan(*args: Any) -> None:
-            __tracebackhide__ = True
-            self._running_lifespans += 1
-            try:
-                await real(*args)
-            finally:
-                self._running_lifespans -= 1
-
-        module.Router.lifespan = lifespan
+    @contextmanager
+    def _around_lifespan(self) -> Iterator[None]:
+        self._running_lifespans += 1
+        try:
+            yield
+        finally:
+            self._running_lifespans -= 1
 
     # -- Django, whose test client has handlers of its own ------------------------------------------------------------
-
-    def _patch_django(self, module: Any) -> None:
-        web.wrap_calls(partial(self._wrap, self._record_django), "ClientHandler", module)
-        web.wrap_calls(partial(self._wrap, self._record_async_django), "AsyncClientHandler", module)
 
     def _record_django(self, handler: Any, call: Any, is_client_known: bool, environ: dict[str, Any]) -> Any:
         __tracebackhide__ = True

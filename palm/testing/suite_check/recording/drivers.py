@@ -124,10 +124,7 @@ class Drivers:
                     request.copies.append(await self._postgres.acopy(query, is_in_transaction=is_open))
 
     def _patch_mysql(self, module: Any) -> None:
-        def on_statement(cursor: Any, sql: Any) -> None:
-            self._on_unsupported(sql, "MySQL")
-
-        module.Cursor.execute = calling_first(on_statement, module.Cursor.execute)
+        module.Cursor.execute = calling_first(lambda _, sql: self._on_unsupported(sql, "MySQL"), module.Cursor.execute)
 
     def _on_unsupported(self, sql: Any, name: str) -> None:
         if (request := self._recorder.on_statement(text_of(sql, None), "unsupported")) is not None:

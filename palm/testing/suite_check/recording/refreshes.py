@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from traceback import walk_stack
 
+from palm.sim.libraries.django import sessions
 from palm.testing.suite_check.recording.requests import Request
 
 _SESSION_TABLE = r"\w*(?:session|token)s?\b"
@@ -20,7 +21,7 @@ _VALUE = re.compile(r"'[^']*'|\b\d+\b|\bNULL\b")
 
 def note_statement(request: Request, sql: str) -> None:
     # Django loads a session wherever it is first used, and always in the same way. Its changes have their own hook.
-    is_lazy_load = sql.startswith('SELECT "django_session".')
+    is_lazy_load = sql.startswith(f'SELECT "{sessions.TABLE}".')
     if not is_lazy_load and _USES_SESSION.search(sql):
         note_use(request, _VALUE.sub("?", sql))
 

@@ -12,7 +12,6 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from palm.sim.libraries import flask
 from palm.sim.libraries.django import web as django
 from palm.sim.services.applications import Application
 from palm.testing.suite_check.recording.requests import Request
@@ -65,12 +64,6 @@ def wrap_asgi(requests: Sequence[Request], stand_ins: StandIns, runs_lifespan: C
         await send({"type": "http.response.body"})
 
     return replay
-
-
-def on_handled_errors(report: Callable[[BaseException], None]) -> None:
-    """Have `report` called with the exceptions that Django and Flask turn into a 500 response."""
-    django.watch_handled_errors(report)
-    flask.watch_handled_errors(report)
 
 
 def _marks_for(request: Request, body: bytes) -> list[str]:

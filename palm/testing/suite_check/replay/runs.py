@@ -28,7 +28,7 @@ from palm.testing.suite_check.recording.requests import Request, Write, writes_i
 from palm.testing.suite_check.replay import applications
 from palm.testing.suite_check.replay.locks.table import LOCK, Lock
 from palm.testing.suite_check.replay.probes import Probes
-from palm.testing.suite_check.replay.server_errors import describe_origin, on_own_errors
+from palm.testing.suite_check.replay.server_errors import describe_origin, watch_errors
 from palm.testing.suite_check.replay.stand_ins import StandIns
 from palm.testing.suite_check.replay.statements import sql_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
@@ -165,9 +165,8 @@ class Runs:
         self._probes = probes
         self._written_tables = {write.table for request in requests for write in request.writes}
         self._origins: dict[Execution | None, str] = {}
-        on_own_errors(self._on_error_origin)
         self._handled_errors: dict[Execution | None, str] = {}
-        applications.on_handled_errors(self._on_handled_error)
+        watch_errors(self._on_error_origin, self._on_handled_error)
         if requests[0].is_asgi:
             app = applications.wrap_asgi(requests, stand_ins, lambda: self.runs_lifespan)
         else:

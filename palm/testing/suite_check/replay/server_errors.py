@@ -6,16 +6,15 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import PurePath
-from typing import Any
 
+from palm.sim.libraries import flask, web
+from palm.sim.libraries.django import web as django
 from palm.sim.timeline.explain import location
 from palm.sim.user_code.origin import SourceLine, current_origin
 from palm.sim.user_code.sites import site_of
 from palm.sim.user_code.user_files import is_library, is_user_file
 
 MAX_NAMED_CALLERS = 2
-
-_RESPONSE_CLASSES = (("django.http.response", "HttpResponseBase"), ("starlette.responses", "Response"))
 
 
 def describe_origin(error: BaseException) -> str:
@@ -37,31 +36,20 @@ def describe_stack(lines: Sequence[SourceLine]) -> str:
     return ", called from ".join(map(location, innermost_first[: MAX_NAMED_CALLERS + 1]))
 
 
-def on_own_errors(report: Callable[[str], None]) -> None:
-    """Have `report` called with the origin of each 500 that the application's own handlers may be about to send."""
-    for module, name in _RESPONSE_CLASSES:
-        if module in sys.modules:
-            _watch_responses(getattr(sys.modules[module], name), report)
-    if (flask := sys.modules.get("flask")) is not None:
-        real = flask.Flask.handle_user_exception
+def watch_errors(on_origin: Callable[[str], None], on_error: Callable[[BaseException], None]) -> None:
+    """Have `on_origin` called with the origin of each 500 that the application's own handlers may be about to send.
 
-        def handle_user_exception(app: Any, error: BaseException) -> Any:
-            report(describe_origin(error))
-            return real(app, error)
+    `on_error` receives the exceptions that Django and Flask themselves turn into a 500.
+    """
 
-        flask.Flask.handle_user_exception = handle_user_exception
-
-
-def _watch_responses(kind: Any, report: Callable[[str], None]) -> None:
-    real = kind.__init__
-
-    def initialize(response: Any, *args: Any, **options: Any) -> None:
-        real(response, *args, **options)
-        if response.status_code != 500:
+    def on_status(status: int) -> None:
+        if status != 500:
             return
         if (error := sys.exception()) is not None:
-            report(describe_origin(error))
+            on_origin(describe_origin(error))
         elif (line := current_origin().source) is not None:
-            report(f"The application created the 500 at {location(line)}.")
+            on_origin(f"The application created the 500 at {location(line)}.")
 
-    kind.__init__ = initialize
+    web.watch_responses(on_status)
+    django.watch_handled_errors(on_error)
+    flask.watch_errors(lambda error: on_origin(describe_origin(error)), on_error)

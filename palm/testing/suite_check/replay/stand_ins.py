@@ -107,7 +107,7 @@ class StandIns:
     async def _call(self, function: Callable[..., Any], *args: Any) -> Any:
         """Call a blocking method of SQLAlchemy, which may have an async driver behind it."""
         if self._has_async_engine:
-            return await sys.modules["sqlalchemy.util"].greenlet_spawn(function, *args)
+            return await engines.call_with_async_driver(function, *args)
         return function(*args)
 
     def with_own_rows(self, override: Callable[..., Any]) -> Callable[..., Any]:

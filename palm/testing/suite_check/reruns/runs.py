@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from inspect import getmodule
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from palm.errors import HarnessError
 from palm.sim.cluster import ServerSpec
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries.django.project import django_outbox
 from palm.sim.timeline.functions import error_types_of
 from palm.sim.timeline.model import START, Execution, Step, Timeline
 from palm.sim.user_code import sandbox
@@ -139,11 +139,6 @@ def outside_contact(sim: Simulation) -> str:
     return next((f"a server reached outside the simulation: {text}" for text in effects), "")
 
 
-def _django_outbox() -> list[Any]:
-    """Without `sim.smtp`, Django's tests keep their mail in memory."""
-    return list(getattr(sys.modules.get("django.core.mail"), "outbox", ()))
-
-
 class _Observer:
     """Implements `palm.testing.simulate.Observer` for one rerun."""
 
@@ -153,7 +148,7 @@ class _Observer:
         self._subject, self._modules, self._run, self._changes = subject, modules, run, changes
         self._created = self._held_until_ns = 0
         self._is_open = False
-        self._earlier_mails = _django_outbox()
+        self._earlier_mails = django_outbox()
         self._mock_calls: dict[object, Fact] = {}
 
     def on_create(self, sim: Simulation) -> None:
@@ -217,7 +212,7 @@ class _Observer:
             self.problem = f"reading the state after its test failed with {type(error).__name__}"
 
     def _read_outbox(self) -> Iterator[Fact]:
-        for mail in _django_outbox():
+        for mail in django_outbox():
             if mail not in self._earlier_mails:
                 yield Fact.of("mail", "", {"to": mail.recipients(), "subject": mail.subject, "text": mail.body})
 

@@ -5,12 +5,13 @@ These are the clients' methods, and not the simulated services, because tests us
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
+from palm.sim.libraries.django import tasks as django_tasks
+from palm.sim.libraries.django.project import is_installed
 from palm.testing.suite_check.sends.mocks import describe_mock
 from palm.testing.suite_check.sends.model import Call, idempotency_key_in, values_in
 
@@ -83,7 +84,7 @@ def _dramatiq(actor: Any, *, args: Any = (), kwargs: Any = None, delay: Any = No
 
 def _django_task(task: Any, /, *args: Any, **kwargs: Any) -> Call:
     call = _task(task.module_path, (args, kwargs), is_delayed=task.run_after is not None)
-    is_in_database = any(map(sys.modules["django.apps"].apps.is_installed, _DATABASE_QUEUES))
+    is_in_database = any(map(is_installed, _DATABASE_QUEUES))
     is_deferred = getattr(task, "enqueue_on_commit", False) is not False  # the default of early django-tasks
     return call._replace(key=getattr(task, "unique", None) or call.key, follows_commit=is_in_database or is_deferred)
 
@@ -126,8 +127,7 @@ SENDERS: dict[str, dict[str, Describe]] = {
     "celery.app.task": {"Task.apply_async": _celery_task},
     "celery.app.base": {"Celery.send_task": _celery_name},
     "dramatiq.actor": {"Actor.send_with_options": _dramatiq},
-    "django.tasks.base": _DJANGO_TASKS,
-    "django_tasks.base": _DJANGO_TASKS,
+    **dict.fromkeys(django_tasks.MODULES, _DJANGO_TASKS),
     "palm.client.client": {"Client.enqueue": _palm_task, "Client.enqueue_many": _palm_task},
     "palm.client.aclient": {"AsyncClient.enqueue": _palm_task, "AsyncClient.enqueue_many": _palm_task},
     "redis.client": {"Redis.execute_command": _redis},

@@ -6,9 +6,10 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
+from palm.sim.libraries.wrappers import holder_of, running_inside
 from palm.sim.timeline.model import Timeline
 from palm.sim.user_code.effects import effect
 from palm.sim.user_code.environment import outside_user_code
@@ -30,25 +31,14 @@ class SendWatcher:
 
     def _patch(self, methods: Mapping[str, Describe], module: Any) -> None:
         for path, describe in methods.items():
-            class_name, name = path.split(".")
-            owner = getattr(module, class_name, None)
+            owner, name = holder_of(module, path)
             real = inspect.getattr_static(owner, name, None)
             # If the test has mocked the class or the method, the rule for mocks applies.
             if issubclass(type(owner), type) and inspect.isfunction(real) and not hasattr(real, "mock_calls"):
                 setattr(owner, name, self._watched(real, describe))
 
     def _watched(self, real: Callable[..., Any], describe: Describe) -> Callable[..., Any]:
-        @wraps(real)
-        def method(*args: Any, **options: Any) -> Any:
-            with self._noting(self._call_of(describe, args, options)):
-                return real(*args, **options)
-
-        @wraps(real)
-        async def async_method(*args: Any, **options: Any) -> Any:
-            with self._noting(self._call_of(describe, args, options)):
-                return await real(*args, **options)
-
-        return async_method if inspect.iscoroutinefunction(real) else method
+        return running_inside(lambda *args, **options: self._noting(self._call_of(describe, args, options)), real)
 
     def _call_of(self, describe: Describe, args: tuple[Any, ...], options: dict[str, Any]) -> Call | None:
         if self._timeline.current_execution() is None or _is_lower_layer():
