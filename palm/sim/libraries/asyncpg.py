@@ -8,12 +8,7 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import Any
 
-from palm.sim.libraries.wrappers import (
-    Opener,
-    Redirect,
-    SetAttribute,
-    statement_among,
-)
+from palm.sim.libraries.wrappers import Opener, Redirect, SetAttribute, statement_among
 
 PRIVATE_NAMES = {
     "asyncpg.connect_utils:_parse_connect_arguments": "it combines the URL, the arguments and the environment",

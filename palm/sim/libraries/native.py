@@ -7,10 +7,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, NamedTuple, NoReturn
 
-from palm.sim.libraries.wrappers import (
-    SetAttribute,
-    holder_of,
-)
+from palm.sim.libraries.wrappers import SetAttribute, holder_of
 from palm.sim.user_code.unsupported.refusals import DATABASE, KAFKA, KAFKA_CLIENT, POSTGRES, SOCKET
 
 

@@ -9,13 +9,7 @@ from contextlib import closing
 from functools import cache, partial
 from typing import Any, NoReturn
 
-from palm.sim.libraries.wrappers import (
-    OnPostgres,
-    Opener,
-    Redirect,
-    SetAttribute,
-    calling_first,
-)
+from palm.sim.libraries.wrappers import OnPostgres, Opener, Redirect, SetAttribute, calling_first
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.patches import Patches
 

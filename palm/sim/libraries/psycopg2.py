@@ -9,14 +9,7 @@ from functools import cache, cached_property, partial, wraps
 from importlib import import_module
 from typing import Any
 
-from palm.sim.libraries.wrappers import (
-    OnPostgres,
-    Opener,
-    Redirect,
-    SetAttribute,
-    calling_first,
-    combined,
-)
+from palm.sim.libraries.wrappers import OnPostgres, Opener, Redirect, SetAttribute, calling_first, combined
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.patching.patches import Patches
 

@@ -8,9 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from palm.sim.libraries.wrappers import (
-    Opener,
-)
+from palm.sim.libraries.wrappers import Opener
 
 PRIVATE_NAMES = {
     "aiosqlite:Connection._connection": "it has the arguments with which to connect again",

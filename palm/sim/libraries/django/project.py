@@ -11,9 +11,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from palm.sim.libraries.wrappers import (
-    calling_first,
-)
+from palm.sim.libraries.wrappers import calling_first
 
 PRIVATE_NAMES = {
     "django.test.utils:_TestState": "it has the mail settings that the test runner has replaced",

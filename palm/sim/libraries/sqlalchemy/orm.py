@@ -12,9 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from palm.sim.libraries.wrappers import (
-    Opener,
-)
+from palm.sim.libraries.wrappers import Opener
 from palm.sim.user_code.user_files import package_of
 
 PRIVATE_NAMES = {

@@ -20,12 +20,7 @@ from typing import Any, NamedTuple
 
 from palm.sim.libraries.orm_models import belongs_to_orm, is_migration_step, is_model, is_peewee_database
 from palm.sim.libraries.sqlalchemy.engines import engine_class, replace_pool
-from palm.sim.libraries.sqlalchemy.orm import (
-    finish_mappings,
-    is_empty_registry,
-    is_mapped,
-    without_empty_registry,
-)
+from palm.sim.libraries.sqlalchemy.orm import finish_mappings, is_empty_registry, is_mapped, without_empty_registry
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
 from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.patching.references import by_class

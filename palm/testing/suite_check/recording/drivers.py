@@ -17,11 +17,7 @@ from palm.sim.libraries import asyncpg, psycopg, psycopg2
 from palm.sim.libraries.django.project import watch_other_databases
 from palm.sim.libraries.sqlalchemy.engines import watch_other_drivers
 from palm.sim.libraries.sqlite import CONNECT_ARGUMENTS, RecordedConnection
-from palm.sim.libraries.wrappers import (
-    calling_first,
-    combined,
-    text_of,
-)
+from palm.sim.libraries.wrappers import calling_first, combined, text_of
 from palm.sim.user_code.patching.imports import Hook
 from palm.sim.user_code.processes.forking import copy_for_each_process
 from palm.testing.suite_check.databases import sqlite

@@ -18,10 +18,7 @@ from typing import Any
 
 from palm.sim.libraries import asyncpg, psycopg, psycopg2, sqlite
 from palm.sim.libraries.sqlalchemy import engines, orm
-from palm.sim.libraries.wrappers import (
-    Opener,
-    loaded_class,
-)
+from palm.sim.libraries.wrappers import Opener, loaded_class
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.references import instances_of
 
