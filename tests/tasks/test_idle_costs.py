@@ -7,9 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
+from palm.tasks.dispatch import dispatcher
 from palm.tasks.dispatch.dispatcher import Dispatcher
 from palm.tasks.dispatch.local_runner import LocalRunner
-from palm.tasks.dispatch.sweep_timer import SweepTimer
+from palm.tasks.dispatch.sweep_timer import PROBE_PAUSE_S, SweepTimer
 from tests.tasks.test_model_of_idle_workers import STARTED, Fleet, idle_fleet
 
 ROUND_TRIP_S = 0.04
@@ -34,6 +35,22 @@ def test_worker_does_not_sweep_for_tasks_that_are_finished_or_due_later(fleet: F
     with patch.object(Dispatcher, "_sweep") as sweep:
         fleet.sim.run(10)
     assert STARTED.keys() == {"finished"} and not sweep.called
+
+
+def test_worker_rarely_probes_while_a_waiting_task_needs_every_sweep(fleet: Fleet) -> None:
+    parent = fleet.add("parent", delay=600)
+    refund = fleet.add("refund", after=[parent], when="failed")
+    with patch.object(dispatcher, "probe", wraps=dispatcher.probe) as probe:
+        fleet.sim.run(20)
+    assert probe.call_count == 2
+    fleet.add("new")
+    fleet.sim.run(2)
+    assert "new" in STARTED
+    refund.cancel()
+    fleet.sim.run(PROBE_PAUSE_S)
+    with patch.object(Dispatcher, "_sweep") as sweep:
+        fleet.sim.run(10)
+    assert not sweep.called
 
 
 @pytest.mark.parametrize(

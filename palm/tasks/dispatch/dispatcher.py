@@ -594,7 +594,7 @@ class Dispatcher:
                 tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
             )
             # The probe must not come last. When it first runs, Pgpool-II looks up its functions in the same session,
-            # which would then seem idle instead of stalled if this connection were lost.
+            # which would seem idle instead of stalled if only a Flush message followed. See docs/internals/journal.md.
             reads: list[Queries[object]] = [self._probe_if_idle(tx), self._suspect_sessions(tx)]
             if self._django:
                 reads.append(self._django.declarations.read(tx))
@@ -641,6 +641,7 @@ class Dispatcher:
             return None
         findings = yield from probe(tx, self._server, self._claims, self._django)
         self._sweep_timer.on_snapshot(findings.snapshot)
+        self._sweep_timer.on_probe(findings.needs_sweep)
         return findings
 
     def _follow_probe(self, tx: TaskTransaction, findings: Findings) -> Queries[object]:

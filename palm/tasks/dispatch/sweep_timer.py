@@ -23,6 +23,11 @@ MAX_PAUSE_S = 10.0
 MAX_PROBE_S = 0.25
 """After a sweep or probe that has taken longer, heartbeats do not probe, because that could delay their commits."""
 
+PROBE_PAUSE_S = 30.0
+"""How long heartbeats do not probe after two probes in a row have needed a sweep. A waiting task with `when` needs
+every sweep, and probing as well would double the database's work.
+"""
+
 OLDEST_SNAPSHOT = (
     "SELECT CAST(backend_xmin AS TEXT) FROM pg_stat_activity WHERE datname = current_database() "
     "OR datname IS NULL ORDER BY age(backend_xmin) DESC NULLS LAST LIMIT 1"
@@ -44,11 +49,13 @@ class SweepTimer:
         self._swept_snapshot: str | None = None
         """The same at the heartbeat before the last sweep."""
         self._may_probe = False
+        self._last_probe_needed_sweep = False
+        self._probes_resume_at = -inf
 
     @property
     def is_probe_due(self) -> bool:
         """Whether a sweep would follow a heartbeat that begins now, and a probe may take its place."""
-        return self._may_probe and time.monotonic() >= self._due_at
+        return self._may_probe and time.monotonic() >= max(self._due_at, self._probes_resume_at)
 
     @property
     def is_due(self) -> bool:
@@ -63,6 +70,11 @@ class SweepTimer:
 
     def on_snapshot(self, snapshot: str | None) -> None:
         self._snapshot, self._has_heartbeat = snapshot, True
+
+    def on_probe(self, needs_sweep: bool) -> None:
+        if needs_sweep and self._last_probe_needed_sweep:
+            self._probes_resume_at = time.monotonic() + PROBE_PAUSE_S
+        self._last_probe_needed_sweep = needs_sweep
 
     def request_full_sweep(self) -> None:
         self._due_at = self._full_sweep_at = -inf
