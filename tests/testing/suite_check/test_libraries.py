@@ -34,7 +34,7 @@ def test_hook_that_cannot_be_installed_is_reported_with_the_version(tmp_path):
 def test_files_of_native_writers_are_restored(tmp_path):
     (tmp_path / "out").mkdir()
     app = """
-import pyarrow, pyarrow.parquet
+import polars, pyarrow, pyarrow.parquet
 from pyarrow.csv import write_csv
 
 @view
@@ -43,6 +43,7 @@ def export(n):
     write_csv(pyarrow.table({"n": [n]}), "out/last.csv")
     with pyarrow.OSFile(f"out/{n}.bin", "wb") as file:
         file.write(b"rope")
+    polars.DataFrame({"n": [n]}).write_avro(f"out/{n}.avro")
 
 @view
 def dataset(n):
@@ -53,7 +54,7 @@ def dataset(n):
 
     assert (found.status, found.summary) == (0, "0 errors, 0 questions. Checked 1 of 2 endpoints that wrote."), found
     assert "not checked: POST /dataset: it adds files to a dataset from C" in found.text
-    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["6.bin", "6.parquet", "last.csv"]
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["6.avro", "6.bin", "6.parquet", "last.csv"]
     assert (tmp_path / "out" / "last.csv").read_text() == '"n"\n6\n'
     assert len(list((tmp_path / "lake").iterdir())) == 1
 
