@@ -353,7 +353,7 @@ def pytest_runtest_makereport(
     if isinstance(item, ScenarioItem):
         from palm.scenario import fake_copies
 
-        vars(report)["palm_scenario_warnings"] = fake_copies.warnings(item.scenario)
+        vars(report)["palm_scenario_warnings"] = [*fake_copies.warnings(item.scenario), *item.run_warnings]
         return report
     if latest is None:
         return report
@@ -472,6 +472,7 @@ class ScenarioItem(pytest.Item):
         super().__init__(**rest)
         self.scenario = scenario
         self.seed = seed
+        self.run_warnings: list[str] = []
 
     def runtest(self) -> None:
         from palm.scenario.checks.checkers import Verdict
@@ -479,6 +480,7 @@ class ScenarioItem(pytest.Item):
 
         result = run(self.scenario, self.seed)
         self.user_properties.append(("trace", result.trace_hash))
+        self.run_warnings = [result.private_variables] if result.private_variables else []
         if result.verdict is not Verdict.HOLDS:
             raise ScenarioFailed(result, self._shrink(result) if result.verdict is Verdict.BROKEN else "")
         if result.total_failure:

@@ -1,43 +1,85 @@
 """Decides whether services whose fakes have files in common get one copy of them, or one each.
 
-Two services are two programs, so each has its own copy. The exception is a file that a check or program names or
-imports, because that must hold the records of every application. An application that plays a second service never
-shares: with one table of idempotency keys, a charge at both providers would count as one.
+Two services are two programs, so they have only those variables in common that a check or program uses. If there are
+no others, one copy does for both. Otherwise the later service executes the files again, and the variables that checks
+need are linked between the copies. An application that plays a second service never shares: with one table of
+idempotency keys, a charge at both providers would count as one.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
+from typing import NamedTuple
 
 from palm.scenario.expectations import Custom
 from palm.scenario.model import Scenario
 from palm.scenario.sources import CodeRef
+from palm.sim.user_code.global_uses import Global, GlobalUses
+from palm.sim.user_code.reader_copies import Location, ReaderCopies
 from palm.sim.user_code.shared_modules import SharedModules
-from palm.sim.user_code.source_names import imported_files
+from palm.sim.user_code.source_names import imported_files, read_source
 
 _NO_CONNECTION = re.compile(r"(?i)closed|pool|empty")
 
 
-def loading(service: str, scenario: Scenario, shared: SharedModules) -> AbstractContextManager[None]:
-    """Return the context in which to load a service's fake, in either world."""
-    return shared.suspended(_own_files(service, scenario) & shared.modules.keys() if shared.modules else ())
+class _Plan(NamedTuple):
+    """How to load one service's fake.
+
+    Attributes:
+        own_files: The files that it executes again if an earlier fake has loaded them.
+        exported: Its globals that replace those in the first copy, which checks and programs see.
+        imported: Its globals that are replaced by those in the first copy.
+    """
+
+    own_files: set[Path]
+    exported: Collection[Global] = ()
+    imported: Collection[Global] = ()
+    warning: str = ""
+
+
+@contextmanager
+def loading(
+    service: str, scenario: Scenario, shared: SharedModules, connections: Collection[Location] = ()
+) -> Iterator[None]:
+    """Load a service's fake in the `with` block, in either world. It does not share the given `connections`."""
+    plan = _plan(service, scenario, needs_copy=bool(connections))
+    files = plan.own_files & shared.modules.keys()
+    copies = ReaderCopies(shared, files, connections) if connections else None
+    if copies is not None:
+        for reader in _readers(scenario):
+            copies.add_reader(global_of(reader))
+
+    def link(file: Path, copy: ModuleType) -> None:
+        for name in list(vars(copy)):
+            if (file, name) in plan.exported:
+                shared.export(file, copy, name)
+            elif (file, name) in plan.imported and copies is not None:
+                copies.link(shared.modules[file], copy, (file, name))
+            elif (file, name) in plan.imported:
+                shared.link(shared.modules[file], copy, name)
+
+    shared.suspend(files, link)
+    try:
+        yield
+    finally:
+        shared.resume()
 
 
 def warnings(scenario: Scenario) -> list[str]:
-    """Return a warning for each service whose records a check may look for in another service's copy."""
-    found = []
-    for service in _fakes(scenario):
-        first = _first_with_application(service, scenario)
-        if first != service and _own_files(service, scenario) & _files_of_readers(scenario):
-            found.append(
-                f"services {first} and {service} run separate copies of one application, and checks and programs see "
-                f"only the variables of {first}; ask {service} over HTTP, or name the application as `module:name` "
-                "to give both the same data"
-            )
-    return found
+    """Return a warning for each service whose records a check may look for in the wrong copy."""
+    if not _readers(scenario):
+        return []
+    found = [warning for service in _fakes(scenario) if (warning := _plan(service, scenario).warning)]
+    return found + [
+        f"a function in {file.name} imports a module by a computed name, and checks and programs may not see what a "
+        "fake records there; import it at the top of the file, or name the application as `module:name`"
+        for file in sorted(copyable_files(scenario))
+        if read_source(file).has_computed_import_in_function
+    ]
 
 
 def closed_connection_hint(error: str, scenario: Scenario) -> str:
@@ -54,28 +96,92 @@ def closed_connection_hint(error: str, scenario: Scenario) -> str:
     )
 
 
-def _own_files(service: str, scenario: Scenario) -> set[Path]:
-    """Return the files that a service's fake executes again if an earlier fake has loaded them."""
+def is_pool_contested(scenario: Scenario, uses_pool: Callable[[Global], bool]) -> bool:
+    """Whether a program or another fake may have taken the connections of a fake's pool."""
+
+    def count_users(references: Iterable[CodeRef]) -> int:
+        return sum(map(uses_pool, set(map(global_of, references))))
+
+    if count_users(program.run for program in scenario.programs):
+        return True
+    return count_users(_readers(scenario)) > 0 and count_users(_fakes(scenario).values()) > 1
+
+
+def copyable_files(scenario: Scenario) -> set[Path]:
+    """Return the fakes' files, except for those of a fake that is named as a module, which are imported only once."""
+    fakes = _fakes(scenario).values()
+    return _files_of(fakes, scenario) - _files_of([fake for fake in fakes if fake.module is not None], scenario)
+
+
+def global_of(code: CodeRef) -> Global:
+    return Global(code.file.resolve(), code.class_name)
+
+
+def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Plan:
     fakes = _fakes(scenario)
-    named_as_modules = [fake for fake in fakes.values() if fake.module is not None]  # these are imported only once
-    own = _files_of([fakes[service]], scenario) - _files_of(named_as_modules, scenario)
-    if _first_with_application(service, scenario) != service:
-        return own
-    return own - _files_of_readers(scenario)
+    earlier = list(fakes)[: list(fakes).index(service)]
+    if not earlier:
+        return _Plan(set())
+    own_files = _files_of([fakes[service]], scenario) & copyable_files(scenario)
+    contested = own_files & _files_of(map(fakes.__getitem__, earlier), scenario) & _files_of_readers(scenario)
+    if not contested:
+        return _Plan(own_files)
+    for first in earlier:
+        if global_of(fakes[first]) == global_of(fakes[service]):
+            warning = (
+                f"services {first} and {service} run separate copies of one application, and checks and programs see "
+                f"only the variables of {first}; ask {service} over HTTP, or name the application as `module:name` "
+                "to give both the same data"
+            )
+            return _Plan(own_files, warning=warning)
+
+    uses = GlobalUses(_files_of([*fakes.values(), *_readers(scenario)], scenario))
+
+    def used_by(references: Iterable[CodeRef]) -> set[Global]:
+        return {used for code in references for used in uses.used_by(global_of(code)) if used.file in contested}
+
+    own, read = used_by([fakes[service]]), used_by(_readers(scenario))
+    common = own & used_by(fakes[name] for name in earlier)
+    if not needs_copy and not any(map(uses.is_variable, common - read)):
+        return _Plan(own_files - contested)
+
+    data = {used for used in read if uses.is_variable(used) or not uses.definitions[used].is_function}
+    foreign = used_by(fakes.values()) - own
+    # An alias, such as `labels = carrier.state.labels`, goes with the application that it refers to.
+    aliases = {name for name in data - own if (used := uses.used_by(name)) & (own - common) and not used & foreign}
+    exported = (own - common) | aliases
+    imported = data - exported  # even if it seems unused, since a handler may be registered in a way that is not seen
+    # A link does not reach a value that was taken on import. Two real threads could both assign a linked variable.
+    unreliable = (
+        imported & own & (uses.captured_by(own - imported) | {name for name in imported if uses.is_assigned(name)})
+    )
+    named = uses.named_in_functions(used for code in _readers(scenario) for used in uses.used_by(global_of(code)))
+    unreliable = {name for name in unreliable if uses.is_variable(name) or name in named}  # a class that is compared
+    unreliable |= exported & uses.captured_by(read - exported)
+    if not unreliable:
+        return _Plan(own_files, exported, imported)
+    names = ", ".join(sorted(f"`{variable.name}`" for variable in unreliable))
+    warning = (
+        f"service {service} runs its own copy of a file that another fake uses, and checks and programs may not see "
+        f"its {names}; ask it over HTTP, or name the applications as `module:name` to give them the same data"
+    )
+    return _Plan(own_files, exported, imported, warning)
 
 
 def _fakes(scenario: Scenario) -> dict[str, CodeRef]:
     return {name: service.run for name, service in scenario.world.services.items() if service.run is not None}
 
 
-def _first_with_application(service: str, scenario: Scenario) -> str:
-    applications = {name: (fake.file.resolve(), fake.class_name) for name, fake in _fakes(scenario).items()}
-    return next(name for name in applications if applications[name] == applications[service])
+def _readers(scenario: Scenario) -> list[CodeRef]:
+    checks = [check.run for check in scenario.expect.finally_ if isinstance(check, Custom)]
+    return [*checks, *(program.run for program in scenario.programs)]
 
 
 def _files_of_readers(scenario: Scenario) -> set[Path]:
-    checks = [check.run for check in scenario.expect.finally_ if isinstance(check, Custom)]
-    return _files_of([*checks, *(program.run for program in scenario.programs)], scenario)
+    files = _files_of(_readers(scenario), scenario)
+    if any(read_source(file).has_computed_import for file in files):
+        files |= _files_of(_fakes(scenario).values(), scenario)
+    return files
 
 
 def _files_of(references: Iterable[CodeRef], scenario: Scenario) -> set[Path]:

@@ -9,6 +9,7 @@ from traceback import extract_tb
 from typing import Any
 
 from palm.errors import ScenarioError
+from palm.scenario.fake_copies import global_of
 from palm.scenario.modules import Module, loaded_with, unloaded_files
 from palm.scenario.sources import CodeRef
 from palm.sim.user_code import fakes, sandbox
@@ -48,9 +49,9 @@ def fake_of(code: CodeRef) -> Callable[..., object]:
 
 def check_or_program_of(code: CodeRef) -> Callable[[Any], object]:
     """Load a function that sees what the run's fakes have recorded."""
+    fakes.prepare_for(global_of(code))
     if code.module is None:
         return load_with_fakes(code.file, code.class_name)
-    fakes.expose()
     return _import_in_sandbox(code.module, code.class_name, 0)
 
 

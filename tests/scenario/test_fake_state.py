@@ -104,10 +104,11 @@ def test_warning_about_the_second_copy_is_printed_once(tmp_path, command):
 
 
 def test_error_explains_a_connection_that_a_program_has_closed(tmp_path):
+    """A module, unlike a file, is never executed again."""
     source = FILES["fake_bank.py"] + CLOSES
-    program = 'programs: [{id: a, host: edge, run: "bank.py:check"}]'
+    program = 'programs: [{id: a, host: edge, run: "bank:check"}]'
     with pytest.raises(HarnessError, match="closed database.*share the variables of bank.py"):
-        run(scenario(tmp_path, "bank.py", "bank.py", ["bank.py"], program, {"bank.py": source}), 1)
+        run(scenario(tmp_path, "bank", "bank", ["bank"], program, {"bank.py": source}), 1)
 
 
 @pytest.mark.parametrize("server", ["fake_bank.py", "payer.py", "payer"])

@@ -40,7 +40,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
     failures: list[SweepOutcome] = []
     coverage, simulated_s, started_at = Coverage(), 0.0, time.monotonic()
     repeated = 0
-    total_failures: dict[str, str] = {}
+    warnings: dict[str, str] = {}
     runs = sweep(tasks, jobs)
     for outcome in _with_progress(runs, len(tasks), count, quiet=json_output):
         count[outcome.exit_code] += 1
@@ -48,8 +48,8 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
             simulated_s += outcome.result.simulated_s
             repeated += outcome.result.repeated
             coverage.add(outcome.task.path, outcome.combinations)
-            if warning := outcome.result.total_failure:
-                total_failures.setdefault(outcome.task.path, f"with seed {outcome.task.seed}, {warning}")
+            if warning := outcome.result.total_failure or outcome.result.private_variables:
+                warnings.setdefault(outcome.task.path, f"with seed {outcome.task.seed}, {warning}")
         if json_output:
             print(json.dumps(_json_of(outcome)), flush=True)
         if outcome.exit_code:
@@ -60,7 +60,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
     to_shrink = next((failure for failure in failures if failure.exit_code != 2), None) if shrink_s else None
     if not json_output:
         _show(tasks, failures, to_shrink, count, coverage, repeated, simulated_s, time.monotonic() - started_at, jobs)
-        for path, warning in total_failures.items():
+        for path, warning in warnings.items():
             print_warning(f"{path}: {warning}")
     if to_shrink is not None and to_shrink.result is not None:
         shrink_failure(to_shrink.task.path, to_shrink.result, jobs=jobs, seconds=shrink_s, json_output=json_output)

@@ -28,6 +28,7 @@ def as_json(result: Result) -> dict[str, Any]:
         "ledger": result.ledger._asdict(),
         "waits": list(result.unfinished),
         "repeated": result.repeated,
+        **({"warning": result.private_variables} if result.private_variables else {}),
     }
 
 
@@ -36,6 +37,7 @@ def print_result(result: Result, path: str) -> None:
     print_text(f"palm simulate {path} --seed {result.seed}")
     print_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
     print_warning(result.total_failure)
+    print_warning(result.private_variables)
     if result.random_faults:
         print_text("\n  ".join(["generated faults", *result.random_faults]))
     for line in result.unfinished:

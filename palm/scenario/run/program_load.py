@@ -31,6 +31,11 @@ class ProgramLoad:
     def end(self) -> ProgramEnd:
         return ProgramEnd(self.has_ended, self._starts, self._error)
 
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the program is stuck, or has raised anything but a failed assertion."""
+        return not self.has_ended or (bool(self._error) and not self._error.startswith("AssertionError"))
+
     def _restart(self) -> None:
         if not self.has_ended:
             self._kernel.call_at(self._kernel.now + RESTART_AFTER_NS, self._start)

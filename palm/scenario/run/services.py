@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from email.message import EmailMessage
 from functools import partial
@@ -29,6 +29,7 @@ from palm.sim.user_code import fakes
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
 from palm.sim.user_code.filesystem.run_folder import create_run_folder
 from palm.sim.user_code.patching.patches import set_environment_variables
+from palm.sim.user_code.reader_copies import Location
 from palm.sim.world import World
 
 
@@ -55,7 +56,9 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
         time.tzset()
 
 
-def start_services(scenario: Scenario, world: World) -> dict[str, list[EmailMessage]]:
+def start_services(
+    scenario: Scenario, world: World, private_connections: Collection[Location] = ()
+) -> dict[str, list[EmailMessage]]:
     """Start the scenario's simulated services, and return the lists to which its mail services add their messages.
 
     Raises ScenarioError if one of them cannot start.
@@ -82,7 +85,7 @@ def start_services(scenario: Scenario, world: World) -> dict[str, list[EmailMess
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                with fake_copies.loading(name, scenario, fakes.start_sharing()):
+                with fake_copies.loading(name, scenario, fakes.start_sharing(), private_connections):
                     service = services.add_http(block.url, fake_of(block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"

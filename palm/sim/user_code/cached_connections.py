@@ -8,6 +8,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Collection
 from functools import partial, wraps
+from itertools import chain
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -59,6 +60,11 @@ class CachedConnections:
         self._put_back[self._owner] = self._take_out_connections()
         self._owner = owner
         for put_back in self._put_back.pop(owner, ()):
+            put_back()
+
+    def put_all_back(self) -> None:
+        """Show where the connections of all owners were kept. The modules must not be used afterwards."""
+        for put_back in chain.from_iterable(self._put_back.values()):
             put_back()
 
     def _take_out_connections(self) -> list[Callable[[], None]]:
@@ -122,13 +128,13 @@ def _variables_of(holder: Any) -> _Variables:
 
 def _is_connection(value: object) -> bool:
     """Whether a value is a connection, or a wrapper that has nothing else in which it could keep records."""
-    if _is_client(value):
+    if is_client(value):
         return True
     held = [item for item in getattr(value, "__dict__", {}).values() if not isinstance(item, str)]
-    return bool(held) and all(map(_is_client, held))
+    return bool(held) and all(map(is_client, held))
 
 
-def _is_client(value: object) -> bool:
+def is_client(value: object) -> bool:
     if issubclass(type(value), sqlite3.Connection):
         return has_file(value)  # a database in memory may hold the fake's records
     return package_of(type(value)) in _CLIENT_PACKAGES and hasattr(value, "close")

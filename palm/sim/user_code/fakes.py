@@ -5,7 +5,7 @@ Fakes, checks and programs share them. Servers and payload functions do not, sin
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +17,9 @@ from palm.sim.libraries.sqlalchemy.engines import engine_class, with_own_pool
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.cached_connections import CachedConnections
 from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.global_uses import Global
 from palm.sim.user_code.patching.patches import Patches, patched
+from palm.sim.user_code.reader_copies import Location, ReaderCopies
 from palm.sim.user_code.shared_modules import SharedModules
 from palm.sim.user_code.source_names import imported_files
 
@@ -25,6 +27,8 @@ from palm.sim.user_code.source_names import imported_files
 @dataclass
 class _State:
     shared: SharedModules | None = None
+    copies: ReaderCopies | None = None
+    cached: CachedConnections | None = None
     is_exposed: bool = False
     is_loading_copies: bool = False
     from_files: list[ModuleType] = field(default_factory=list)
@@ -56,11 +60,45 @@ def module_of(path: Path) -> ModuleType | None:
     return None if _state.shared is None else _state.shared.find(path)
 
 
-def expose() -> None:
+def on_executed(module: ModuleType) -> None:
+    if _state.shared is not None:
+        _state.shared.on_executed(module)
+
+
+def prepare_for(reader: Global) -> None:
+    """Let the check or program that is loaded next see the fakes' records."""
+    if _state.copies is not None:
+        _state.copies.prepare_for(reader)
+    _expose()
+
+
+def has_closed_connection() -> bool:
+    """Whether a connection that the fakes' modules opened on import has been closed."""
+    return _state.copies is not None and _state.copies.has_closed_connection()
+
+
+def uses_pool(user: Global) -> bool:
+    return _state.copies is not None and _state.copies.uses_pool(user)
+
+
+def find_connections() -> set[Location]:
+    """Return where the fakes' modules have kept connections. Call it only after the run."""
+    if _state.copies is None or _state.cached is None:
+        return set()
+    _state.cached.put_all_back()
+    return _state.copies.find_connections()
+
+
+def warning() -> str:
+    return "" if _state.copies is None else _state.copies.warning
+
+
+def _expose() -> None:
     """Make later imports get the fakes' modules, even if a server has imported the same files."""
     if _state.shared is not None:
         _share_late_imports()
         _state.shared.replace_copies(_state.shared.modules)
+        _state.shared.forget_suspended()
         _state.is_exposed = True
 
 
@@ -71,16 +109,21 @@ def hidden() -> Iterator[None]:
         yield
     _share_late_imports()
     if _state.is_exposed:  # a running program may import a fake later
-        expose()
+        _expose()
 
 
-def finish_loading() -> None:
-    """Prepare the fakes' modules for the run, once the fakes and the servers have been loaded."""
+def finish_loading(copyable: Collection[Path], connections: Collection[Location]) -> None:
+    """Prepare the fakes' modules for the run, once the fakes and the servers have been loaded.
+
+    Checks and programs get copies of the `copyable` files if an earlier attempt at the run has found `connections`.
+    """
     if _state.shared is None:
         return
     _state.late_imports = imported_files(_state.shared.modules, only_late=True)
     _share_late_imports()
-    sandbox.at_end(sandbox.add_application(_Switch(_state.shared, CachedConnections(_state.from_files))))
+    _state.cached = CachedConnections(_state.from_files)
+    _state.copies = ReaderCopies(_state.shared, _state.shared.modules.keys() & copyable, connections)
+    sandbox.at_end(sandbox.add_application(_Switch(_state.shared, _state.cached, _state.copies)))
 
 
 def separate_pools() -> None:
@@ -97,6 +140,7 @@ class _Switch:
 
     shared: SharedModules
     connections: CachedConnections
+    copies: ReaderCopies
 
     def fork(self, process: object) -> None:
         """Do nothing, because servers have their own copies of the modules."""
@@ -107,7 +151,9 @@ class _Switch:
         wants_own = _state.is_loading_copies or (isinstance(process, Host) and process.state.is_server)
         self.shared.switch_copies(wants_own=wants_own)
         if not wants_own:
+            self.copies.watch_pools()
             self.connections.switch_to(process)
+            self.shared.update_links()
 
 
 def _share_late_imports() -> None:
@@ -129,4 +175,5 @@ def _wants_own_copy() -> bool:
 
 def _forget() -> None:
     _state.shared, _state.is_exposed = None, False
+    _state.copies = _state.cached = None
     _state.from_files, _state.late_imports = [], set()

@@ -16,12 +16,16 @@ from typing import NamedTuple
 
 from palm.sim.user_code.user_files import is_user_file
 
+_IMPORTERS = ("import_module", "__import__")
+
 
 class Source(NamedTuple):
     """The imports of one file. The name of a relative import begins with its dots."""
 
     imports: frozenset[str] = frozenset()
     imports_in_functions: frozenset[str] = frozenset()
+    has_computed_import: bool = False
+    has_computed_import_in_function: bool = False
 
 
 def read_source(file: Path) -> Source:
@@ -66,7 +70,16 @@ def _parse(text: bytes) -> Source:
     tree = ast.parse(text)
     functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     late = frozenset(name for function in functions for name in _imports_in(function))
-    return Source(frozenset(_imports_in(tree)), late)
+    return Source(frozenset(_imports_in(tree)), late, _computes_import(tree), any(map(_computes_import, functions)))
+
+
+def _computes_import(tree: ast.AST) -> bool:
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(ast.Name(function) | ast.Attribute(attr=function), [name, *_]):
+                if function in _IMPORTERS and not isinstance(name, ast.Constant):
+                    return True
+    return False
 
 
 def _imports_in(tree: ast.AST) -> Iterator[str]:
@@ -78,5 +91,5 @@ def _imports_in(tree: ast.AST) -> Iterator[str]:
                 package = "." * level + (f"{module}." if module else "")
                 yield from (package + alias.name for alias in aliases)
             case ast.Call(ast.Name(function) | ast.Attribute(attr=function), [ast.Constant(str(name)), *_]):
-                if function in ("import_module", "__import__"):
+                if function in _IMPORTERS:
                     yield name

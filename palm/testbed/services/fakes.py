@@ -1,4 +1,4 @@
-"""Serves a real run's fakes, and later runs its checks, in one isolated process that executes each file once."""
+"""Serves a real run's fakes, and later runs its checks, in one isolated process."""
 
 from __future__ import annotations
 
@@ -21,18 +21,21 @@ from palm.scenario.user_code import import_from
 from palm.sim.history import History
 from palm.sim.services.applications import Mount
 from palm.sim.services.service import LOOPBACK
+from palm.sim.user_code.reader_copies import ReaderCopies
 from palm.sim.user_code.server_files import as_script, callable_in
 from palm.sim.user_code.shared_modules import SharedModules, file_of
 from palm.sim.user_code.user_files import describe_error, is_user_file
 
 _shared = cache(SharedModules)
 _numbers = count()
+_copies: ReaderCopies
 
 
 def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
     """Load the applications of the HTTP services, and serve each at the port for its name."""
     from palm.testbed.services.http import serve_in_background
 
+    global _copies
     applications = {}
     for name, service in scenario.world.services.items():
         if service.run is None:
@@ -40,14 +43,27 @@ def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
         _share_loaded_modules()
         try:
             with fake_copies.loading(name, scenario, _shared()):
-                applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run)
+                applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run, _shared().add)
         except (HarnessError, ScenarioError) as error:
             raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
+    _share_loaded_modules()
+    _copies = ReaderCopies(_shared(), _shared().modules.keys() & fake_copies.copyable_files(scenario))
     serve_in_background(applications)
 
 
 def check_with_fakes(scenario: Scenario, history: History) -> list[CheckResult]:
-    return evaluate_checks(scenario, history, _load)
+    _share_loaded_modules()
+    results = evaluate_checks(scenario, history, _load_check)
+    if _copies.warning:
+        sys.stderr.write(f"warning: {scenario.file}: {_copies.warning}\n")
+    return results
+
+
+def _load_check(code: CodeRef) -> Callable[..., object]:
+    _shared().update_links()
+    _copies.prepare_for(fake_copies.global_of(code))
+    _shared().replace_copies(_shared().modules)
+    return _load(code)
 
 
 def _share_loaded_modules() -> None:
@@ -56,14 +72,13 @@ def _share_loaded_modules() -> None:
             _shared().add(module)
 
 
-def _load(code: CodeRef) -> Callable[..., object]:
-    _share_loaded_modules()
+def _load(code: CodeRef, before_running: Callable[[ModuleType], None] = lambda module: None) -> Callable[..., object]:
     if code.module is not None:
         return import_from(code.module, code.class_name)
-    return callable_in(_shared().find(code.file) or _execute(code.file), code.file, code.class_name)
+    return callable_in(_shared().find(code.file) or _execute(code.file, before_running), code.file, code.class_name)
 
 
-def _execute(path: Path) -> ModuleType:
+def _execute(path: Path, before_running: Callable[[ModuleType], None]) -> ModuleType:
     root, in_package = name_in_package(str(path), path.read_bytes())
     package, dot, _ = in_package.rpartition(".")
     sys.path.insert(0, root or str(path.parent))
@@ -74,12 +89,13 @@ def _execute(path: Path) -> ModuleType:
     spec = importlib.util.spec_from_file_location(f"{package}{dot}palm_scenario_{next(_numbers)}", path)
     assert spec is not None and spec.loader is not None, "the loader has found the file"
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    _shared().add(module)
+    before_running(module)
     try:
         with as_script(path):
             spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         raise ScenarioError(f"{path} does not load: {describe_error(error, path)}") from error
+    _shared().on_executed(module)
     return module
 
 

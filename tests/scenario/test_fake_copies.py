@@ -1,0 +1,122 @@
+"""A scenario gets the true verdict however its fakes keep their connections, records and common variables."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from functools import partial
+from itertools import product
+
+import pytest
+
+from palm.scenario import fake_copies
+from palm.scenario.checks.verdict import Verdict
+from palm.scenario.run.simulation import run
+from palm.testbed.run import run_real
+from tests.scenario.fake_programs import COMMON, CONNECTIONS, COUNTS, LAYOUTS, with_connection, with_two_fakes
+from tests.support.real_runs import COMMAND, cheap_processes
+from tests.support.tools import require
+
+
+def combinations(styles):
+    """Pair each layout with each style. All but one pair for each layout are `long`."""
+    for (row, layout), (column, style) in product(enumerate(LAYOUTS), enumerate(styles)):
+        count = list(COUNTS)[(3 * row + 2 * column) % len(COUNTS)]
+        yield pytest.param(layout, style, count, marks=() if row == column else pytest.mark.long)
+
+
+def assert_true_verdicts(write, folder, run=run):
+    for bug in (False, True):
+        result = run(write(folder / str(bug), bug=bug), 1)
+        problems = [check.why for check in result.checks if check.verdict is not Verdict.HOLDS]
+        assert bool(problems) == bug and all("wrong count" in problem for problem in problems), problems
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+
+
+@pytest.mark.parametrize(("layout", "common", "count"), list(combinations(COMMON)))
+def test_two_applications_keep_apart_the_variables_that_no_check_uses(tmp_path, layout, common, count):
+    assert_true_verdicts(partial(with_two_fakes, layout=layout, common=common, count=count, programs=True), tmp_path)
+
+
+@pytest.mark.parametrize(("layout", "style", "count"), list(combinations(CONNECTIONS)))
+def test_records_stay_visible_next_to_connections_that_cannot_be_shared(tmp_path, layout, style, count):
+    require("postgres")
+    programs = layout not in ("late-import", "computed")  # two programs would get the same cached module
+    write = partial(with_connection, layout=layout, style=style, count=count, driver="postgres", programs=programs)
+    assert_true_verdicts(write, tmp_path)
+
+
+def test_check_sees_the_records_of_a_handler_that_a_decorator_registers(tmp_path):
+    read = with_two_fakes(tmp_path, "one-file", "list", "list", bug=False, programs=True)
+    registry = "handlers = []\ndef register(handler): handlers.append(handler)\n@register\ndef record():"
+    edit(tmp_path / "outside.py", "def record():", registry)
+    edit(tmp_path / "outside.py", "note(); record()", "note(); handlers[0]()")
+    assert run(read, 1).verdict is Verdict.HOLDS
+
+
+def test_two_applications_and_a_check_each_get_their_own_pool(tmp_path):
+    def write(folder, bug):
+        read = with_two_fakes(folder, "one-file", "nothing", "list", bug=bug, programs=False)
+        connect = f"def connect(): return sqlite3.connect({str(folder / 'pay.db')!r}, check_same_thread=False)"
+        edit(folder / "outside.py", "def use(): pass", connect + CONNECTIONS["counter"])
+        edit(folder / "outside.py", "    if environ", "    query()\n    if environ")
+        return read
+
+    assert_true_verdicts(write, tmp_path)
+
+
+@pytest.mark.parametrize("count", ["list", "number", "attribute"])
+def test_repeat_does_not_hide_a_violation_that_a_program_raises(tmp_path, count):
+    read = with_connection(tmp_path, "one-file", "closed-attribute", count, "sqlite", bug=True, programs=True)
+    edit(tmp_path / "outside.py", 'assert count() == 1, "wrong count"', "if count() > 1 and hasattr(_, 'close'): 1 / 0")
+    result = run(read, 1)
+    assert result.verdict is Verdict.BROKEN
+    assert "repeated, and they got their own `books.db`, without" in result.private_variables
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("def use(): pass", "both = (paid, labels)\ndef use(): both", "may not see its `paid`"),
+        ("def use(): pass", "def use(name='os'): __import__(name)", "by a computed name"),
+    ],
+)
+def test_records_that_a_check_may_miss_get_a_warning(tmp_path, old, new, expected):
+    read = with_two_fakes(tmp_path, "one-file", "list", "list", bug=False, programs=False)
+    assert not fake_copies.warnings(read)
+    edit(tmp_path / "outside.py", old, new)
+    [warning] = fake_copies.warnings(read)
+    assert expected in warning
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    ["palm simulate", "palm simulate --seeds 1..2", "palm simulate --world real", "pytest -o palm_scenarios=."],
+)
+def test_warning_about_private_variables_is_printed_once(tmp_path, command):
+    read = with_connection(tmp_path, "one-file", "closed", "list", "sqlite", bug=False, programs=False)
+    arguments = [sys.executable, "-m", *command.split(), read.file]
+    output = subprocess.check_output(arguments, cwd=tmp_path, stderr=subprocess.STDOUT, text=True)
+    assert output.count("their own `db`") == 1, output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "write",
+    [
+        partial(with_connection, layout="from-import", style="closed", count="list", driver="sqlite"),
+        partial(with_two_fakes, layout="package", common="list", count="number"),
+    ],
+    ids=["closed", "common"],
+)
+def test_real_processes_give_the_same_verdicts(tmp_path, write):
+    def run_on_processes(read, seed):
+        return run_real(read, read.file, seed, command=COMMAND)
+
+    with cheap_processes():
+        assert_true_verdicts(partial(write, programs=False), tmp_path, run_on_processes)
