@@ -18,6 +18,7 @@ from typing import NamedTuple
 from palm.scenario.expectations import Custom
 from palm.scenario.model import Scenario
 from palm.scenario.sources import CodeRef
+from palm.sim.libraries.orm_models import is_model
 from palm.sim.user_code.global_uses import Global, GlobalUses
 from palm.sim.user_code.reader_copies import Location, ReaderCopies
 from palm.sim.user_code.shared_modules import SharedModules
@@ -48,13 +49,15 @@ def loading(
     """Load a service's fake in the `with` block, in either world. It does not share the given `connections`."""
     plan = _plan(service, scenario, needs_copy=bool(connections))
     files = plan.own_files & shared.modules.keys()
-    copies = ReaderCopies(shared, files, connections) if connections else None
+    copies = ReaderCopies(shared, files, applications_of(scenario), connections) if connections else None
     if copies is not None:
         for reader in _readers(scenario):
             copies.add_reader(global_of(reader))
 
     def link(file: Path, copy: ModuleType) -> None:
-        for name in list(vars(copy)):
+        for name, value in list(vars(copy).items()):
+            if issubclass(type(value), type) and is_model(value):
+                continue  # its records are in the database, and a linked base class would get each table twice
             if (file, name) in plan.exported:
                 shared.export(file, copy, name)
             elif (file, name) in plan.imported and copies is not None:
@@ -113,6 +116,10 @@ def copyable_files(scenario: Scenario) -> set[Path]:
     return _files_of(fakes, scenario) - _files_of([fake for fake in fakes if fake.module is not None], scenario)
 
 
+def applications_of(scenario: Scenario) -> list[Global]:
+    return list(map(global_of, _fakes(scenario).values()))
+
+
 def global_of(code: CodeRef) -> Global:
     return Global(code.file.resolve(), code.class_name)
 
@@ -137,10 +144,13 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
 
     uses = GlobalUses(_files_of([*fakes.values(), *_readers(scenario)], scenario))
 
-    def used_by(references: Iterable[CodeRef]) -> set[Global]:
-        return {used for code in references for used in uses.used_by(global_of(code)) if used.file in contested}
+    def used_by(references: Iterable[CodeRef], stop_at: Collection[Global] = ()) -> set[Global]:
+        found = (used for code in references for used in uses.used_by(global_of(code), stop_at))
+        return {used for used in found if used.file in contested}
 
-    own, read = used_by([fakes[service]]), used_by(_readers(scenario))
+    own = used_by([fakes[service]])
+    # A check that reads `bank.state.charges` does not use the variables of the bank's handlers.
+    read = used_by(_readers(scenario), stop_at=applications_of(scenario))
     common = own & used_by(fakes[name] for name in earlier)
     if not needs_copy and not any(map(uses.is_variable, common - read)):
         return _Plan(own_files - contested)

@@ -9,6 +9,7 @@ from itertools import product
 
 import pytest
 
+from palm.errors import HarnessError
 from palm.scenario import fake_copies
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
@@ -78,9 +79,68 @@ def test_repeat_does_not_hide_a_violation_that_a_program_raises(tmp_path, count)
     assert "repeated, and they got their own `books.db`, without" in result.private_variables
 
 
+def edited(write, *changes):
+    def write_and_edit(folder, bug):
+        read = write(folder, bug=bug, programs=True)
+        for file, old, new in changes:
+            edit(folder / f"{file}.py", old, new)
+        return read
+
+    return write_and_edit
+
+
+TWO_FAKES = partial(with_two_fakes, layout="neighbour", common="list", count="http")
+CLOSED = partial(with_connection, layout="from-import", style="closed", count="list", driver="sqlite")
+MODEL = """from sqlalchemy import Column, Integer
+class Charge(Base):
+    __tablename__, id = "charge", Column(Integer, primary_key=True)
+"""
+VARIANTS = {
+    "method-named-like-a-global": edited(TWO_FAKES, ("audit", "state.use()", "{}.keys()")),
+    "attribute-of-application": edited(TWO_FAKES, ("audit", "state.use()", "import outside; outside.bank.__name__")),
+    "global-created-in-function": edited(
+        TWO_FAKES, ("state", "keys = []", "def reset():\n    global keys\n    keys = []\nreset()")
+    ),
+    "common-logger": edited(
+        partial(TWO_FAKES, common="nothing", count="list"),
+        ("state", "def use()", "import logging\nlog = logging.getLogger()\nboth = (paid, labels)\ndef use()"),
+        ("state", "return paid", "return both[0]"),
+        ("outside", "    if environ", "    log.debug('request')\n    if environ"),
+    ),
+    "orm-base-in-neighbour": edited(
+        TWO_FAKES,
+        ("state", "def use(): pass", "from sqlalchemy import orm\nBase = orm.declarative_base()\ndef use(): Base"),
+        ("outside", "def carrier", MODEL + "def carrier"),
+    ),
+    "key-named-like-a-record": edited(CLOSED, ("outside", "def use():", "def use():\n    {}['paid'] = 1")),
+    "counter-without-pool": edited(
+        partial(CLOSED, count="number"),
+        ("outside", "def query():", "def query():\n    global total\n    total += 0"),
+        ("outside", "count(): return total", "count(): return current_total()"),
+    ),
+    "neighbour-reset-on-import": edited(
+        partial(CLOSED, layout="neighbour"),
+        ("outside", "def bank", "paid.clear()\ndef bank"),
+        ("audit", "import state", "import outside, state"),
+    ),
+}
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_verdict_does_not_depend_on_how_the_fake_is_written(tmp_path, variant):
+    assert_true_verdicts(VARIANTS[variant], tmp_path)
+
+
+def test_closed_database_in_memory_is_not_replaced_by_an_empty_one(tmp_path):
+    read = edited(CLOSED, ("outside", 'os.environ["DB"]', '":memory:"'))(tmp_path, bug=True)
+    with pytest.raises(HarnessError, match="closed database"):
+        run(read, 1)
+
+
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
+        ("def use(): pass", "def get(): return paid, labels\nboth = get()\ndef use(): both", "may not see its `paid`"),
         ("def use(): pass", "both = (paid, labels)\ndef use(): both", "may not see its `paid`"),
         ("def use(): pass", "def use(name='os'): __import__(name)", "by a computed name"),
     ],

@@ -112,7 +112,7 @@ def hidden() -> Iterator[None]:
         _expose()
 
 
-def finish_loading(copyable: Collection[Path], connections: Collection[Location]) -> None:
+def finish_loading(copyable: Collection[Path], applications: list[Global], connections: Collection[Location]) -> None:
     """Prepare the fakes' modules for the run, once the fakes and the servers have been loaded.
 
     Checks and programs get copies of the `copyable` files if an earlier attempt at the run has found `connections`.
@@ -122,7 +122,7 @@ def finish_loading(copyable: Collection[Path], connections: Collection[Location]
     _state.late_imports = imported_files(_state.shared.modules, only_late=True)
     _share_late_imports()
     _state.cached = CachedConnections(_state.from_files)
-    _state.copies = ReaderCopies(_state.shared, _state.shared.modules.keys() & copyable, connections)
+    _state.copies = ReaderCopies(_state.shared, _state.shared.modules.keys() & copyable, applications, connections)
     sandbox.at_end(sandbox.add_application(_Switch(_state.shared, _state.cached, _state.copies)))
 
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _MUTABLE = ast.List | ast.Dict | ast.Set | ast.ListComp | ast.DictComp | ast.SetComp | ast.GeneratorExp | ast.Call
+_CONTAINER_METHODS = {*dir(dict), *dir(list)}
 
 
 class Global(NamedTuple):
@@ -28,8 +29,23 @@ class _Definition:
 
     mentions: set[str] = field(default_factory=set)
     mentions_on_import: set[str] = field(default_factory=set)
+    mentions_on_call: set[str] = field(default_factory=set)
+    """The names in a function's or constructor's own statements, without those in nested functions."""
     is_mutable: bool = False
     is_function: bool = False
+
+
+@dataclass(eq=False)
+class _Body:
+    """A function or method."""
+
+    name: str
+    mentions: set[str]
+    assigned: set[str]
+
+    @property
+    def names(self) -> set[str]:
+        return self.assigned | {mention.strip(".()") for mention in self.mentions}
 
 
 @dataclass
@@ -37,8 +53,7 @@ class _Source:
     definitions: dict[str, _Definition] = field(default_factory=lambda: defaultdict(_Definition))
     imports: dict[str, tuple[str, str]] = field(default_factory=dict)
     """The last part of the module's name, and the original name, for each name in a `from` import."""
-    functions: list[tuple[str, set[str], set[str]]] = field(default_factory=list)
-    """The name of each function or method, the names that it mentions, and those that it assigns."""
+    functions: list[_Body] = field(default_factory=list)
     changed: set[str] = field(default_factory=set)
 
 
@@ -52,28 +67,30 @@ class GlobalUses:
         self._assigned: set[str] = set()
         self._changed = {name for source in self._sources.values() for name in source.changed}
         for file, source in self._sources.items():
-            self._assigned.update(*(assigned for _, _, assigned in source.functions))
+            self._assigned.update(*(function.assigned for function in source.functions))
             for name, definition in source.definitions.items():
                 self.definitions[Global(file, name)] = definition
                 self._named[name].add(Global(file, name))
 
-    def used_by(self, start: Global) -> set[Global]:
-        """Return a global, and all those that it refers to, directly or not."""
+    def used_by(self, start: Global, stop_at: Iterable[Global] = ()) -> set[Global]:
+        """Return a global, and all those that it refers to, directly or not, except through those in `stop_at`."""
+        ends = {end for file, name in stop_at for end in self._resolve(file, [name])}
         found = self._resolve(start.file, [start.name])
         pending = list(found)
         for user in pending:
             new = self._resolve(user.file, self.definitions[user].mentions) - found
             found |= new
-            pending += new
+            pending += new - ends
         return found
 
     def captured_by(self, users: Iterable[Global]) -> set[Global]:
         """Return the globals whose values `users` take on import, as in `app = create_app(charges)`."""
-        return {
+        direct = {
             used
             for user in users
             for used in self._resolve(user.file, self.definitions[user].mentions_on_import) - {user}
         }
+        return direct.union(*(self._resolve(used.file, self.definitions[used].mentions_on_call) for used in direct))
 
     def named_in_functions(self, users: Iterable[Global]) -> set[Global]:
         functions = [user for user in users if self.definitions[user].is_function]
@@ -88,14 +105,28 @@ class GlobalUses:
 
     def assigned_by(self, start: Global) -> set[str]:
         """Return the names of the globals, attributes and keys that a function or its callees assign."""
-        reached, assigned = {used.name for used in self.used_by(start)}, set()
-        pending = [function for source in self._sources.values() for function in source.functions]
-        while called := [function for function in pending if function[0] in reached]:
-            pending = [function for function in pending if function[0] not in reached]
-            for _, mentions, names in called:
-                reached |= {mention[1:] for mention in mentions if mention.startswith(".")}
-                assigned |= names
-        return assigned
+        return {name for function in self._called_by(start) for name in function.assigned}
+
+    def records_for(self, reader: Global, fakes: Iterable[Global]) -> set[str]:
+        """Return the names that the fakes use, and that a check or program also uses in functions of its own.
+
+        A pool's counter is not among them, because both use it through the pool's functions.
+        """
+        own, theirs = self._called_by(reader), {function for fake in fakes for function in self._called_by(fake)}
+        counters = {name for function in own & theirs for name in function.assigned}
+        # A function such as `close_all` may reset the counter.
+        used = {name for function in own - theirs for name in function.names - (function.assigned & counters)}
+        return used & {name for function in theirs for name in function.names}
+
+    def _called_by(self, start: Global) -> set[_Body]:
+        reached = {used.name for used in self.used_by(start)}
+        functions = {function for source in self._sources.values() for function in source.functions}
+        pending = set(functions)
+        while called := {function for function in pending if function.name in reached}:
+            pending -= called
+            for function in called:
+                reached |= {mention.strip(".()") for mention in function.mentions if mention.startswith(".")}
+        return functions - pending
 
     def _resolve(self, file: Path, mentions: Iterable[str]) -> set[Global]:
         source, found = self._sources.get(file, _Source()), set()
@@ -105,8 +136,10 @@ class GlobalUses:
                 if mention not in source.imports:
                     found |= self._extensions_of(Global(file, mention))
                     continue
-            module, name = source.imports.get(mention, ("", mention.lstrip(".")))
+            module, name = source.imports.get(mention, ("", mention.strip(".()")))
             others = {other for other in self._named[name] if other.file != file}
+            if mention.endswith("()"):  # `charges.keys()` does not use a variable named `keys`
+                others = {other for other in others if self.definitions[other].is_function}
             matches = {other for other in others if other.file.stem == module} or others
             found.update(matches, *map(self._extensions_of, matches))
         return found
@@ -135,12 +168,14 @@ def _parse(text: bytes) -> _Source:
             if isinstance(child, _Function) and child.name != "__init__":
                 is_special = isinstance(node, ast.ClassDef) and child.name.startswith("__")
                 name = vars(node)["name"] if is_special else child.name
-                source.functions.append((name, _mentions(child), _assigned_in(child)))
+                source.functions.append(_Body(name, _mentions(child), _assigned_in(child)))
     statements = list(_top_level(tree))
     own_functions = {statement.name for statement in statements if isinstance(statement, _Function)}
     modules = {(a.asname or a.name) for node in statements if isinstance(node, ast.Import) for a in node.names}
     for statement in statements:
         _add(statement, source, own_functions | modules)
+    for name in _declared_global(tree):  # a function such as `reset` may be the only place that creates it
+        source.definitions.setdefault(name, _Definition())
     return source
 
 
@@ -169,13 +204,15 @@ def _add(statement: ast.stmt, source: _Source, not_configurable: Collection[str]
         if isinstance(statement, ast.For | ast.With):
             names |= on_import.intersection(source.definitions).difference(not_configurable)
     is_mutable = any(isinstance(node, _MUTABLE) for node in executed)
+    is_logger = isinstance(statement, ast.Assign) and any(name.endswith("getLogger") for name in on_import)
     is_cached = any(name.endswith("cache") for name in on_import)
     changes_itself = isinstance(statement, ast.ClassDef) and "cls" in _owners_of_targets(statement)
     for name in names:
         definition = source.definitions[name]
         definition.mentions |= _mentions(statement)
         definition.mentions_on_import |= on_import
-        definition.is_mutable |= is_mutable or is_cached or changes_itself
+        definition.mentions_on_call |= _mentions_on_call(statement)
+        definition.is_mutable |= (is_mutable and not is_logger) or is_cached or changes_itself
         definition.is_function |= isinstance(statement, _Function)
 
 
@@ -199,7 +236,20 @@ def _executed_on_import(node: ast.AST) -> Iterator[ast.AST]:
         yield from _executed_on_import(child)
 
 
+def _mentions_on_call(statement: ast.stmt) -> set[str]:
+    if isinstance(statement, ast.ClassDef):
+        constructors = (child for child in statement.body if isinstance(child, _Function) and child.name == "__init__")
+        statement = next(constructors, statement)
+    if not isinstance(statement, _Function):
+        return set()
+    executed = (node for child in statement.body for node in _executed_on_import(child))
+    return _mentions(statement) & {name for node in executed for name in _names_of(node)}
+
+
 def _mentions(node: ast.AST) -> set[str]:
+    match node:
+        case ast.Call(ast.Attribute(owner, method), arguments, keywords) if method in _CONTAINER_METHODS:
+            return {f".{method}()"}.union(*map(_mentions, [owner, *arguments, *keywords]))
     found = set(_names_of(node)).union(*map(_mentions, ast.iter_child_nodes(node)))
     if isinstance(node, _Function):
         inside = list(ast.walk(node))

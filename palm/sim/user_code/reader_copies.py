@@ -1,17 +1,19 @@
 """Gives checks and programs their own copies of the fakes' modules, if they cannot share the connections in these.
 
-A copy keeps its own connections, and the variables that the check or program assigns, such as a pool's counter. All
-other variables are linked to the fake's, so its records stay visible. This module serves both worlds.
+A copy keeps its own connections, and the variables that go with them, such as a pool's counter. All other variables are
+linked to the fake's, so its records stay visible. This module serves both worlds.
 """
 
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections import deque
 from collections.abc import Collection, Iterator
 from itertools import count, islice
 from pathlib import Path
 from threading import Semaphore
+from traceback import walk_stack
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -38,18 +40,27 @@ class ReaderCopies:
     If an earlier attempt at the run has found `connections`, checks and programs get copies from the start.
     """
 
-    def __init__(self, shared: SharedModules, files: Collection[Path], connections: Collection[Location] = ()) -> None:
+    def __init__(
+        self,
+        shared: SharedModules,
+        files: Collection[Path],
+        applications: Collection[Global],
+        connections: Collection[Location] = (),
+    ) -> None:
         self._shared = shared
+        self._applications = applications
         self._files = files
         self._module_names = {shared.modules[file].__name__ for file in files}
         found = list(self._search())
-        self._opened_on_import = [(location, value) for location, value in found if _is_open(value)]
+        self._opened_on_import = [(location, value) for location, value in found if _can_reopen(value)]
         self._unfilled = [(location, value) for location, value in found if type(value) in (list, deque)]
         self._pools: set[Location] = set()
         self.watch_pools()
         self._connections = set(connections)
         self._is_repeat = bool(connections)
         self._assigned: set[str] = set()
+        self._records: set[str] = set()
+        self._unlinked: dict[Path, ModuleType] = {}
         self._uses = GlobalUses(())
         self._private: set[str] = set()
 
@@ -82,7 +93,6 @@ class ReaderCopies:
         return bool(variables) and not variables.isdisjoint(self._uses_of(user).used_by(user))
 
     def find_connections(self) -> set[Location]:
-        """Return the connections' locations. A database in memory counts only if closed, as it may hold records."""
         closed = {location for location, value in self._opened_on_import if _is_closed(value)}
         clients = {location for location, value in (*self._opened_on_import, *self._search()) if is_client(value)}
         return closed | clients | self._pools
@@ -97,17 +107,25 @@ class ReaderCopies:
 
     def add_reader(self, reader: Global) -> None:
         self._uses = self._uses_of(reader)
-        self._assigned |= self._uses.assigned_by(reader)
+        self._records |= self._uses.records_for(reader, self._applications)
+        self._assigned = (self._assigned | self._uses.assigned_by(reader)) - self._records
 
     def link_module(self, file: Path, copy: ModuleType) -> None:
-        for name, _ in _members(self._shared.modules[file]):
-            self.link(self._shared.modules[file], copy, (file, name))
+        """Link a copy once the copies that import it are complete. They may reset its records, or add routes to it."""
+        self._unlinked[file] = copy
+        running = (frame.f_code for frame, _ in walk_stack(sys._getframe()))
+        if any(code.co_name == "<module>" and Path(code.co_filename).resolve() in self._files for code in running):
+            return
+        while self._unlinked:
+            file, copy = self._unlinked.popitem()
+            for name, _ in _members(self._shared.modules[file]):
+                self.link(self._shared.modules[file], copy, (file, name))
 
     def link(self, original: object, copy: object, location: Location) -> None:
         """Link the variable at `location` from `original` into `copy`, except for its private parts."""
         name = location[-1]
         value, own = variables_of(original).get(name), variables_of(copy).get(name)
-        if location in self._connections or name in self._assigned or issubclass(type(value), _COUNTERS):
+        if location in self._connections or self._goes_with_connection(name, value):
             self._private.add(f"`{'.'.join(map(str, location[1:]))}`")
         elif type(value) is ModuleType:
             return
@@ -116,6 +134,12 @@ class ReaderCopies:
         elif len(location) < _MAX_DEPTH and own is not value and type(own).__name__ == type(value).__name__:
             for member, _ in _members(value):
                 self.link(value, own, (*location, member))
+
+    def _goes_with_connection(self, name: str, value: object) -> bool:
+        plain = {location for location, _ in self._opened_on_import} - self._pools
+        if type(value) in (int, float, count) and self._connections <= plain:
+            return False  # without a pool, a number counts something else, such as charges
+        return name in self._assigned or (issubclass(type(value), _COUNTERS) and name not in self._records)
 
     def _uses_of(self, user: Global) -> GlobalUses:
         return GlobalUses({user.file, *self._files, *imported_files([user.file], near=self._files)})
@@ -163,7 +187,13 @@ def _members(holder: object) -> Iterator[tuple[Any, Any]]:
     return ((name, value) for name, value in list(variables_of(holder).items()) if not str(name).endswith("__"))
 
 
-def _is_open(value: object) -> bool:
+def _can_reopen(value: object) -> bool:
+    """Whether a value is open, and a new one could replace it. A new database in memory would lack the records."""
+    if isinstance(value, sqlite3.Connection) and not is_client(value):  # that knows only simulated connections
+        try:
+            return any(file for _, _, file in sqlite3.Cursor(value).execute("PRAGMA database_list").fetchall())
+        except sqlite3.Error:
+            return False
     return hasattr(type(value), "close") and not _is_closed(value)
 
 

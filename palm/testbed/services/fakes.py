@@ -47,7 +47,8 @@ def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
         except (HarnessError, ScenarioError) as error:
             raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
     _share_loaded_modules()
-    _copies = ReaderCopies(_shared(), _shared().modules.keys() & fake_copies.copyable_files(scenario))
+    files = _shared().modules.keys() & fake_copies.copyable_files(scenario)
+    _copies = ReaderCopies(_shared(), files, fake_copies.applications_of(scenario))
     serve_in_background(applications)
 
 
