@@ -205,10 +205,13 @@ def test_concurrent_jobs_send_only_what_the_server_can_hold() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 def test_forty_thousand_results_of_one_message_go_through_a_second_stage() -> None:
     """This runs the simulator's scenario at the speed of real functions. The next stage gets only what it has room
     for.
     """
     file = ROOT / "scenarios/flow/many-results.yaml"
-    result = run_real(parse(file.read_text().replace(", service: 20us", ""), str(file)), str(file), 1)
+    text = file.read_text().replace(", service: 20us", "")
+    text = text.replace("limit: 60s", "limit: 600s")  # a busy machine handles under 200 results a second
+    result = run_real(parse(text, str(file)), str(file), 1)
     assert result.verdict is Verdict.HOLDS, result.checks
