@@ -9,6 +9,7 @@ idempotency keys, a charge at both providers would count as one.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -110,6 +111,23 @@ def is_pool_contested(scenario: Scenario, uses_pool: Callable[[Global], bool]) -
     return count_users(_readers(scenario)) > 0 and count_users(_fakes(scenario).values()) > 1
 
 
+def needs_own_copy(program: CodeRef, scenario: Scenario) -> bool:
+    """Whether sharing a fake's files would only mix a program's variables with those of another program."""
+    if len(scenario.programs) < 2 or not _fakes(scenario):
+        return False
+    uses = _global_uses(scenario)
+    own = uses.used_by(global_of(program))
+    users = Counter(used for other in scenario.programs for used in uses.used_by(global_of(other.run)))
+    files = copyable_files(scenario)
+    variables = {used for used in own if used.file in files and uses.is_variable(used)}
+    if not any(users[variable] > 1 for variable in variables):
+        return False
+    # Code that no program calls may belong to a fake, even if the application does not refer to it.
+    others = {*(uses.definitions.keys() - users.keys()), *applications_of(scenario), *map(global_of, _checks(scenario))}
+    state = variables | uses.captured_by(variables)
+    return all(state.isdisjoint(uses.used_by(other)) for other in others)
+
+
 def copyable_files(scenario: Scenario) -> set[Path]:
     """Return the fakes' files, except for those of a fake that is named as a module, which are imported only once."""
     fakes = _fakes(scenario).values()
@@ -142,7 +160,7 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
             )
             return _Plan(own_files, warning=warning)
 
-    uses = GlobalUses(_files_of([*fakes.values(), *_readers(scenario)], scenario))
+    uses = _global_uses(scenario)
 
     def used_by(references: Iterable[CodeRef], stop_at: Collection[Global] = ()) -> set[Global]:
         found = (used for code in references for used in uses.used_by(global_of(code), stop_at))
@@ -152,8 +170,11 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
     # A check that reads `bank.state.charges` does not use the variables of the bank's handlers.
     read = used_by(_readers(scenario), stop_at=applications_of(scenario))
     common = own & used_by(fakes[name] for name in earlier)
+    # A check needs the records of both applications, but a program may only mean to reset them.
+    checked = used_by(_checks(scenario), stop_at=applications_of(scenario))
+    warning = _merge_warning(service, filter(uses.is_variable, common & (read - checked)))
     if not needs_copy and not any(map(uses.is_variable, common - read)):
-        return _Plan(own_files - contested)
+        return _Plan(own_files - contested, warning=warning)
 
     data = {used for used in read if uses.is_variable(used) or not uses.definitions[used].is_function}
     foreign = used_by(fakes.values()) - own
@@ -169,7 +190,7 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
     unreliable = {name for name in unreliable if uses.is_variable(name) or name in named}  # a class that is compared
     unreliable |= exported & uses.captured_by(read - exported)
     if not unreliable:
-        return _Plan(own_files, exported, imported)
+        return _Plan(own_files, exported, imported, warning)
     names = ", ".join(sorted(f"`{variable.name}`" for variable in unreliable))
     warning = (
         f"service {service} runs its own copy of a file that another fake uses, and checks and programs may not see "
@@ -178,13 +199,30 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
     return _Plan(own_files, exported, imported, warning)
 
 
+def _merge_warning(service: str, variables: Iterable[Global]) -> str:
+    names = ", ".join(sorted(f"`{variable.name}`" for variable in variables))
+    if not names:
+        return ""
+    return (
+        f"service {service} shares {names} with another fake, because a program uses it too; give each "
+        "application its own variable, or name the applications as `module:name` if they should share it"
+    )
+
+
 def _fakes(scenario: Scenario) -> dict[str, CodeRef]:
     return {name: service.run for name, service in scenario.world.services.items() if service.run is not None}
 
 
+def _checks(scenario: Scenario) -> list[CodeRef]:
+    return [check.run for check in scenario.expect.finally_ if isinstance(check, Custom)]
+
+
 def _readers(scenario: Scenario) -> list[CodeRef]:
-    checks = [check.run for check in scenario.expect.finally_ if isinstance(check, Custom)]
-    return [*checks, *(program.run for program in scenario.programs)]
+    return [*_checks(scenario), *(program.run for program in scenario.programs)]
+
+
+def _global_uses(scenario: Scenario) -> GlobalUses:
+    return GlobalUses(_files_of([*_fakes(scenario).values(), *_readers(scenario)], scenario))
 
 
 def _files_of_readers(scenario: Scenario) -> set[Path]:

@@ -13,6 +13,7 @@ from palm.errors import HarnessError
 from palm.scenario import fake_copies
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
+from palm.scenario.scenario import load
 from palm.testbed.run import run_real
 from tests.scenario.fake_programs import COMMON, CONNECTIONS, COUNTS, LAYOUTS, with_connection, with_two_fakes
 from tests.support.real_runs import COMMAND, cheap_processes
@@ -129,6 +130,33 @@ VARIANTS = {
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_verdict_does_not_depend_on_how_the_fake_is_written(tmp_path, variant):
     assert_true_verdicts(VARIANTS[variant], tmp_path)
+
+
+@pytest.mark.parametrize("layout", ["one-file", "neighbour"])
+@pytest.mark.parametrize(
+    "body",
+    ["mine.append(1); assert mine == [1]", "mine.append(1); time.sleep(20); assert paid"],
+    ids=["own-variable", "records"],
+)
+def test_programs_share_a_fakes_file_only_if_they_use_its_variables(tmp_path, layout, body):
+    def write(folder, bug):
+        read = with_two_fakes(folder, layout, "nothing", "list", bug=bug, programs=False)
+        with open(folder / "outside.py", "a") as file:
+            file.write(f"\nimport time\nmine = []\ndef send(client): {body}\n")
+        with open(read.file, "a") as file:
+            file.write(f"programs: {[{'id': name, 'host': 'one', 'run': 'outside.py:send'} for name in 'ab']}")
+        return load(read.file)
+
+    assert_true_verdicts(write, tmp_path)
+
+
+def test_program_that_merges_a_variable_of_two_applications_gets_a_warning(tmp_path):
+    read = with_two_fakes(tmp_path, "one-file", "list", "list", bug=False, programs=False)
+    edit(tmp_path / "outside.py", "def use(): pass", "def use(): pass\ndef reset(client): keys.clear()")
+    with open(read.file, "a") as file:
+        file.write("programs: [{id: reset, host: one, run: 'outside.py:reset'}]")
+    [warning] = fake_copies.warnings(load(read.file))
+    assert "service bank shares `keys` with another fake" in warning
 
 
 def test_closed_database_in_memory_is_not_replaced_by_an_empty_one(tmp_path):
