@@ -78,6 +78,7 @@ def warnings(scenario: Scenario) -> list[str]:
     if not _readers(scenario):
         return []
     found = [warning for service in _fakes(scenario) if (warning := _plan(service, scenario).warning)]
+    found += _program_warnings(scenario)
     return found + [
         f"a function in {file.name} imports a module by a computed name, and checks and programs may not see what a "
         "fake records there; import it at the top of the file, or name the application as `module:name`"
@@ -124,7 +125,8 @@ def needs_own_copy(program: CodeRef, scenario: Scenario) -> bool:
         return False
     # Code that no program calls may belong to a fake, even if the application does not refer to it.
     others = {*(uses.definitions.keys() - users.keys()), *applications_of(scenario), *map(global_of, _checks(scenario))}
-    state = variables | uses.captured_by(variables)
+    fakes_files = _files_of(_fakes(scenario).values(), scenario)
+    state = {used for used in own if used.file in fakes_files and uses.is_variable(used)}
     return all(state.isdisjoint(uses.used_by(other)) for other in others)
 
 
@@ -197,6 +199,23 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
         f"its {names}; ask it over HTTP, or name the applications as `module:name` to give them the same data"
     )
     return _Plan(own_files, exported, imported, warning)
+
+
+def _program_warnings(scenario: Scenario) -> list[str]:
+    """Warn about variables that programs have in common only because these are in a fake's file."""
+    sharing = [program.run for program in scenario.programs if not needs_own_copy(program.run, scenario)]
+    files = copyable_files(scenario)
+    if len(sharing) < 2 or not files:
+        return []
+    uses = _global_uses(scenario)
+    users = Counter(used for code in sharing for used in uses.used_by(global_of(code)) if used.file in files)
+    others = [uses.used_by(global_of(code)) for code in (*_fakes(scenario).values(), *_checks(scenario))]
+    return [
+        f"programs share `{variable.name}`, because a fake uses {variable.file.name}; if each needs its own, create it "
+        "in the program's function"
+        for variable in sorted(set(users).difference(*others))
+        if users[variable] > 1 and uses.is_variable(variable)
+    ]
 
 
 def _merge_warning(service: str, variables: Iterable[Global]) -> str:

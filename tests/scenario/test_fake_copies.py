@@ -150,6 +150,24 @@ def test_programs_share_a_fakes_file_only_if_they_use_its_variables(tmp_path, la
     assert_true_verdicts(write, tmp_path)
 
 
+@pytest.mark.parametrize(
+    "price, is_constant", [("2", True), ("int(os.environ.get('PRICE', 2))", True), ("{'book': 2}", False)]
+)
+def test_programs_that_read_a_fakes_setting_keep_their_variables_or_get_a_warning(tmp_path, price, is_constant):
+    read = with_two_fakes(tmp_path, "one-file", "nothing", "list", bug=False, programs=False)
+    with open(tmp_path / "outside.py", "a") as file:
+        file.write(f"\nimport os\nPRICE = {price}\nbank.price = PRICE\nmine = [PRICE]\ndef send(client): mine.pop()\n")
+    with open(read.file, "a") as file:
+        file.write(f"programs: {[{'id': name, 'host': 'one', 'run': 'outside.py:send'} for name in 'ab']}")
+    read = load(read.file)
+    if is_constant:
+        assert run(read, 1).verdict is Verdict.HOLDS
+        assert not fake_copies.warnings(read)
+    else:
+        [warning] = fake_copies.warnings(read)
+        assert "programs share `mine`" in warning
+
+
 def test_program_that_merges_a_variable_of_two_applications_gets_a_warning(tmp_path):
     read = with_two_fakes(tmp_path, "one-file", "list", "list", bug=False, programs=False)
     edit(tmp_path / "outside.py", "def use(): pass", "def use(): pass\ndef reset(client): keys.clear()")

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _MUTABLE = ast.List | ast.Dict | ast.Set | ast.ListComp | ast.DictComp | ast.SetComp | ast.GeneratorExp | ast.Call
+_RETURN_CONSTANTS = {"os.environ.get", "os.getenv", "int", "float", "Decimal", "decimal.Decimal"}
 _CONTAINER_METHODS = {*dir(dict), *dir(list)}
 
 
@@ -203,7 +204,7 @@ def _add(statement: ast.stmt, source: _Source, not_configurable: Collection[str]
         names = {_root(node) for node in executed if _is_target(node)}
         if isinstance(statement, ast.For | ast.With):
             names |= on_import.intersection(source.definitions).difference(not_configurable)
-    is_mutable = any(isinstance(node, _MUTABLE) for node in executed)
+    is_mutable = any(isinstance(node, _MUTABLE) and not _returns_constant(node) for node in executed)
     is_logger = isinstance(statement, ast.Assign) and any(name.endswith("getLogger") for name in on_import)
     is_cached = any(name.endswith("cache") for name in on_import)
     changes_itself = isinstance(statement, ast.ClassDef) and "cls" in _owners_of_targets(statement)
@@ -214,6 +215,10 @@ def _add(statement: ast.stmt, source: _Source, not_configurable: Collection[str]
         definition.mentions_on_call |= _mentions_on_call(statement)
         definition.is_mutable |= (is_mutable and not is_logger) or is_cached or changes_itself
         definition.is_function |= isinstance(statement, _Function)
+
+
+def _returns_constant(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and ast.unparse(node.func) in _RETURN_CONSTANTS
 
 
 def _configured_by(expression: ast.expr, not_configurable: Collection[str]) -> set[str]:
