@@ -78,7 +78,11 @@ def warnings(scenario: Scenario) -> list[str]:
     if not _readers(scenario):
         return []
     found = [warning for service in _fakes(scenario) if (warning := _plan(service, scenario).warning)]
-    found += _program_warnings(scenario)
+    found += [
+        f"each program gets its own `{variable.name}` of {variable.file.name}, because no fake or check seems to "
+        "use it; create it in the program's function, or name the application as `module:name` to share it"
+        for variable in sorted(variables_of_programs(scenario))
+    ]
     return found + [
         f"a function in {file.name} imports a module by a computed name, and checks and programs may not see what a "
         "fake records there; import it at the top of the file, or name the application as `module:name`"
@@ -112,22 +116,19 @@ def is_pool_contested(scenario: Scenario, uses_pool: Callable[[Global], bool]) -
     return count_users(_readers(scenario)) > 0 and count_users(_fakes(scenario).values()) > 1
 
 
-def needs_own_copy(program: CodeRef, scenario: Scenario) -> bool:
-    """Whether sharing a fake's files would only mix a program's variables with those of another program."""
+def variables_of_programs(scenario: Scenario) -> set[Global]:
+    """Return the variables in the fakes' files that several programs use, but no fake or check. These stay private."""
     if len(scenario.programs) < 2 or not _fakes(scenario):
-        return False
-    uses = _global_uses(scenario)
-    own = uses.used_by(global_of(program))
-    users = Counter(used for other in scenario.programs for used in uses.used_by(global_of(other.run)))
-    files = copyable_files(scenario)
-    variables = {used for used in own if used.file in files and uses.is_variable(used)}
-    if not any(users[variable] > 1 for variable in variables):
-        return False
-    # Code that no program calls may belong to a fake, even if the application does not refer to it.
-    others = {*(uses.definitions.keys() - users.keys()), *applications_of(scenario), *map(global_of, _checks(scenario))}
-    fakes_files = _files_of(_fakes(scenario).values(), scenario)
-    state = {used for used in own if used.file in fakes_files and uses.is_variable(used)}
-    return all(state.isdisjoint(uses.used_by(other)) for other in others)
+        return set()
+    uses, files = _global_uses(scenario), copyable_files(scenario)
+    users = Counter(used for program in scenario.programs for used in uses.used_by(global_of(program.run)))
+    common = {used for used in users if users[used] > 1 and used.file in files and uses.is_variable(used)}
+    others = {
+        used for code in (*_fakes(scenario).values(), *_checks(scenario)) for used in uses.used_by(global_of(code))
+    }
+    # A variable that is made from one of these may be another name for a fake's records.
+    shared = {used for used in others if uses.is_variable(used) or uses.definitions[used].is_function}
+    return {variable for variable in common if shared.isdisjoint(uses.used_by(variable))}
 
 
 def copyable_files(scenario: Scenario) -> set[Path]:
@@ -172,9 +173,8 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
     # A check that reads `bank.state.charges` does not use the variables of the bank's handlers.
     read = used_by(_readers(scenario), stop_at=applications_of(scenario))
     common = own & used_by(fakes[name] for name in earlier)
-    # A check needs the records of both applications, but a program may only mean to reset them.
-    checked = used_by(_checks(scenario), stop_at=applications_of(scenario))
-    warning = _merge_warning(service, filter(uses.is_variable, common & (read - checked)))
+    # This may be intended, but with one set of idempotency keys, the second application would ignore its requests.
+    warning = _merge_warning(service, filter(uses.is_variable, common & read))
     if not needs_copy and not any(map(uses.is_variable, common - read)):
         return _Plan(own_files - contested, warning=warning)
 
@@ -201,29 +201,12 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
     return _Plan(own_files, exported, imported, warning)
 
 
-def _program_warnings(scenario: Scenario) -> list[str]:
-    """Warn about variables that programs have in common only because these are in a fake's file."""
-    sharing = [program.run for program in scenario.programs if not needs_own_copy(program.run, scenario)]
-    files = copyable_files(scenario)
-    if len(sharing) < 2 or not files:
-        return []
-    uses = _global_uses(scenario)
-    users = Counter(used for code in sharing for used in uses.used_by(global_of(code)) if used.file in files)
-    others = [uses.used_by(global_of(code)) for code in (*_fakes(scenario).values(), *_checks(scenario))]
-    return [
-        f"programs share `{variable.name}`, because a fake uses {variable.file.name}; if each needs its own, create it "
-        "in the program's function"
-        for variable in sorted(set(users).difference(*others))
-        if users[variable] > 1 and uses.is_variable(variable)
-    ]
-
-
 def _merge_warning(service: str, variables: Iterable[Global]) -> str:
     names = ", ".join(sorted(f"`{variable.name}`" for variable in variables))
     if not names:
         return ""
     return (
-        f"service {service} shares {names} with another fake, because a program uses it too; give each "
+        f"service {service} shares {names} with another fake, because a check or program uses it too; give each "
         "application its own variable, or name the applications as `module:name` if they should share it"
     )
 

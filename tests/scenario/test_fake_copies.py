@@ -135,14 +135,18 @@ def test_verdict_does_not_depend_on_how_the_fake_is_written(tmp_path, variant):
 @pytest.mark.parametrize("layout", ["one-file", "neighbour"])
 @pytest.mark.parametrize(
     "body",
-    ["mine.append(1); assert mine == [1]", "mine.append(1); time.sleep(20); assert paid"],
-    ids=["own-variable", "records"],
+    [
+        "mine.append(1); assert mine == [1]",
+        "mine.append(1); time.sleep(20); assert paid and mine == [1]",
+        "time.sleep(20); assert alias",
+    ],
+    ids=["own-variable", "records", "alias"],
 )
-def test_programs_share_a_fakes_file_only_if_they_use_its_variables(tmp_path, layout, body):
+def test_programs_see_a_fakes_records_and_keep_their_own_variables(tmp_path, layout, body):
     def write(folder, bug):
         read = with_two_fakes(folder, layout, "nothing", "list", bug=bug, programs=False)
         with open(folder / "outside.py", "a") as file:
-            file.write(f"\nimport time\nmine = []\ndef send(client): {body}\n")
+            file.write(f"\nimport time\nmine = []\nalias = paid\ndef send(client): {body}\n")
         with open(read.file, "a") as file:
             file.write(f"programs: {[{'id': name, 'host': 'one', 'run': 'outside.py:send'} for name in 'ab']}")
         return load(read.file)
@@ -150,22 +154,17 @@ def test_programs_share_a_fakes_file_only_if_they_use_its_variables(tmp_path, la
     assert_true_verdicts(write, tmp_path)
 
 
-@pytest.mark.parametrize(
-    "price, is_constant", [("2", True), ("int(os.environ.get('PRICE', 2))", True), ("{'book': 2}", False)]
-)
-def test_programs_that_read_a_fakes_setting_keep_their_variables_or_get_a_warning(tmp_path, price, is_constant):
+@pytest.mark.parametrize("price", ["2", "int(os.environ.get('PRICE', 2))", "{'book': 2}"])
+def test_programs_that_read_a_fakes_setting_keep_their_variables(tmp_path, price):
     read = with_two_fakes(tmp_path, "one-file", "nothing", "list", bug=False, programs=False)
     with open(tmp_path / "outside.py", "a") as file:
-        file.write(f"\nimport os\nPRICE = {price}\nbank.price = PRICE\nmine = [PRICE]\ndef send(client): mine.pop()\n")
+        file.write(f"\nPRICE = {price}\nbank.price = PRICE\nmine = [2]\ndef send(client): mine.pop(), PRICE\n")
     with open(read.file, "a") as file:
         file.write(f"programs: {[{'id': name, 'host': 'one', 'run': 'outside.py:send'} for name in 'ab']}")
     read = load(read.file)
-    if is_constant:
-        assert run(read, 1).verdict is Verdict.HOLDS
-        assert not fake_copies.warnings(read)
-    else:
-        [warning] = fake_copies.warnings(read)
-        assert "programs share `mine`" in warning
+    assert run(read, 1).verdict is Verdict.HOLDS
+    [warning] = fake_copies.warnings(read)
+    assert "each program gets its own `mine`" in warning
 
 
 def test_program_that_merges_a_variable_of_two_applications_gets_a_warning(tmp_path):

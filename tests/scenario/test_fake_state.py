@@ -76,7 +76,8 @@ def test_two_applications_share_a_file_that_a_check_uses(tmp_path, second):
     for check_file in ("fake_bank.py", "early.py"):
         read = two_fakes(tmp_path, second, READS, check_file)
         assert_holds_twice(read)
-        assert not fake_copies.warnings(read)
+        [warning] = fake_copies.warnings(read)
+        assert "service other shares `paid` with another fake" in warning
 
 
 @pytest.mark.parametrize("second", ["fake_bank.py:app", "fake_bank.py:other", "front.py:app"])

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from palm import errors
 from palm.client.client import Client
-from palm.scenario.fake_copies import needs_own_copy
+from palm.scenario.fake_copies import variables_of_programs
 from palm.scenario.model import Scenario
 from palm.scenario.programs import ProgramBlock
-from palm.scenario.user_code import check_or_program_of, function_of
+from palm.scenario.user_code import check_or_program_of
 from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
@@ -23,8 +23,7 @@ class ProgramLoad:
         self.client = SimWorld(cluster, block.id, block.host)
         self.has_ended = False
         self._kernel = cluster.world.kernel
-        load = function_of if needs_own_copy(block.run, scenario) else check_or_program_of
-        self._main = load(block.run)
+        self._main = check_or_program_of(block.run, variables_of_programs(scenario))
         self._starts = 0
         self._error = ""
         self.client.on_kill.append(self._restart)

@@ -65,10 +65,10 @@ def on_executed(module: ModuleType) -> None:
         _state.shared.on_executed(module)
 
 
-def prepare_for(reader: Global) -> None:
+def prepare_for(reader: Global, own_variables: Collection[Global]) -> None:
     """Let the check or program that is loaded next see the fakes' records."""
     if _state.copies is not None:
-        _state.copies.prepare_for(reader)
+        _state.copies.prepare_for(reader, own_variables)
     _expose()
 
 

@@ -1,7 +1,8 @@
 """Gives checks and programs their own copies of the fakes' modules, if they cannot share the connections in these.
 
 A copy keeps its own connections, and the variables that go with them, such as a pool's counter. All other variables are
-linked to the fake's, so its records stay visible. This module serves both worlds.
+linked to the fake's, so its records stay visible. A program also gets a copy if it has variables of its own in these
+modules. This module serves both worlds.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class ReaderCopies:
         self._is_repeat = bool(connections)
         self._assigned: set[str] = set()
         self._records: set[str] = set()
+        self._own_variables: Collection[Global] = ()
         self._unlinked: dict[Path, ModuleType] = {}
         self._uses = GlobalUses(())
         self._private: set[str] = set()
@@ -97,13 +99,19 @@ class ReaderCopies:
         clients = {location for location, value in (*self._opened_on_import, *self._search()) if is_client(value)}
         return closed | clients | self._pools
 
-    def prepare_for(self, reader: Global) -> None:
+    def prepare_for(self, reader: Global, own_variables: Collection[Global] = ()) -> None:
         """Decide whether the check or program that is loaded next executes the fakes' files again."""
         if self.has_closed_connection():
             self._connections |= self.find_connections()
+        self._own_variables = own_variables
         if self._connections:
             self.add_reader(reader)
-            self._shared.suspend(self._files, self.link_module)
+        elif own_variables:
+            self._uses = self._uses_of(reader)
+        else:
+            self._shared.resume()
+            return
+        self._shared.suspend(self._files, self.link_module)
 
     def add_reader(self, reader: Global) -> None:
         self._uses = self._uses_of(reader)
@@ -127,7 +135,7 @@ class ReaderCopies:
         value, own = variables_of(original).get(name), variables_of(copy).get(name)
         if location in self._connections or self._goes_with_connection(name, value):
             self._private.add(f"`{'.'.join(map(str, location[1:]))}`")
-        elif type(value) is ModuleType:
+        elif type(value) is ModuleType or self._is_own_variable(location):
             return
         elif not self._must_descend(value, location):
             self._shared.link(original, copy, name)
@@ -135,7 +143,13 @@ class ReaderCopies:
             for member, _ in _members(value):
                 self.link(value, own, (*location, member))
 
+    def _is_own_variable(self, location: Location) -> bool:
+        """The file does not matter, because another one may have imported the variable."""
+        return any(location[1:] == (variable.name,) for variable in self._own_variables)
+
     def _goes_with_connection(self, name: str, value: object) -> bool:
+        if not self._connections:
+            return False
         plain = {location for location, _ in self._opened_on_import} - self._pools
         if type(value) in (int, float, count) and self._connections <= plain:
             return False  # without a pool, a number counts something else, such as charges
@@ -152,7 +166,7 @@ class ReaderCopies:
         return has_code and any(map(self._has_private_part, self._uses.used_by(Global(*location[:2]))))
 
     def _has_private_part(self, variable: Global) -> bool:
-        return variable.name in self._assigned or self._holds_connection(variable)
+        return variable in self._own_variables or variable.name in self._assigned or self._holds_connection(variable)
 
     def _holds_connection(self, location: Location) -> bool:
         return any(connection[: len(location)] == location for connection in self._connections)
