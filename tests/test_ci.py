@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import forked
-from tests.support.selections import NOT_SAMPLED, SLOW_FILES
+from tests.support.selections import SLOW_FILES, is_sampled
 
 ROOT = Path(__file__).parents[1]
 ALL_LONG = "tests/support/test_hypothesis_profiles.py"
@@ -62,9 +62,10 @@ def test_short_selection_and_the_rest_are_complete_and_share_only_the_models(tmp
     assert whole_options[whole_options.index("-m") + 1] == "not long"
     assert short | rest == whole
     assert short & rest == short & models
-    assert functions_of(short & models) == functions_of(models) != set()
+    assert functions_of(short & models) == set(filter(is_sampled, functions_of(models))) != set()
     assert "--few-examples" in short_options and "--few-examples" not in rest_options + whole_options
-    assert [file for file in files_of(whole) - files_of(short) if not file.startswith(NOT_SAMPLED + SLOW_FILES)] == []
+    assert files_of(short) == set(filter(is_sampled, files_of(whole)))
+    assert set(SLOW_FILES) <= files_of(rest)
 
 
 def test_integration_session_selects_the_container_tests_and_one_case_of_a_long_file() -> None:

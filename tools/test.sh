@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Install PALM in .venv and run a selection of its tests:
 #
-#   --short  a sample of every package, and every model with few examples (the default without arguments)
+#   --short  a sample of every package, and most models with few examples (the default without arguments)
 #   --rest   the tests that --short leaves out, and every model with all its examples
 #   --all    both in one run: all tests that are not marked `long`
 #

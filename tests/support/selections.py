@@ -2,6 +2,7 @@
 
 The short selection has the first case of every model, all tests in `UNIT_TESTS`, and a sample of every other file. That
 sample is the tests that the file marks as `short`, or else its first one. A new file therefore needs no entry here.
+It has nothing from `NOT_SAMPLED` and `SLOW_FILES`.
 
 The `long` tests take hours, mostly because some have hundreds of seeds or parameters. The release checks therefore run
 a sample of each test's cases.
@@ -13,6 +14,7 @@ import random
 from collections import defaultdict
 from collections.abc import Generator
 from math import ceil
+from pathlib import Path
 
 import pytest
 
@@ -25,64 +27,19 @@ UNIT_TESTS = tuple(f"tests/{name}/" for name in ("core", "fake_etcd", "messaging
 NOT_SAMPLED = ("tests/browser/", "tests/hosts/", "tests/languages/", "tests/released/", "tests/typing/")
 """The folders in which even one test is slow, because it needs a browser, root, a compiler or an earlier release."""
 
-SLOW_FILES = (
-    "tests/check/test_containers.py",
-    "tests/check/test_django.py",
-    "tests/check/test_early_reports.py",
-    "tests/check/test_headers.py",
-    "tests/check/test_libraries.py",
-    "tests/check/test_only.py",
-    "tests/check/test_repeats.py",
-    "tests/check/test_saved_calls.py",
-    "tests/check/test_search.py",
-    "tests/check/test_service_ids.py",
-    "tests/check/test_steering.py",
-    "tests/check/test_verdicts.py",
-    "tests/cli/test_why.py",
-    "tests/client/test_faults.py",
-    "tests/conformance/test_child_processes_real.py",
-    "tests/conformance/test_patterns_real.py",
-    "tests/conformance/test_recording_real.py",
-    "tests/conformance/test_registry_faults_real.py",
-    "tests/conformance/test_scenarios_real.py",
-    "tests/conformance/test_stores_real.py",
-    "tests/connectors/test_kafka.py",
-    "tests/connectors/test_nights_on_s3.py",
-    "tests/connectors/test_small_jobs_on_s3.py",
-    "tests/connectors/test_table_schema.py",
-    "tests/django/test_worker_processes.py",
-    "tests/gateway/test_paused_readers.py",
-    "tests/gateway/test_prometheus.py",
-    "tests/lab/test_determinism.py",
-    "tests/manual/test_chat_example.py",
-    "tests/manual/test_property_tests.py",
-    "tests/manual/test_tables_guide.py",
-    "tests/named_jobs/streams/test_crashes.py",
-    "tests/named_jobs/test_reduction_restarts.py",
-    "tests/net/test_shortcuts.py",
-    "tests/process/test_slow_link.py",
-    "tests/reproduce/test_real_failures.py",
-    "tests/server/test_many_live_streams.py",
-    "tests/tasks/test_real_options.py",
-    "tests/tasks/test_without_etcd.py",
-    "tests/testing/suite_check/test_coverage.py",
-    "tests/testing/suite_check/test_django.py",
-    "tests/testing/suite_check/test_drivers.py",
-    "tests/testing/suite_check/test_last_seat.py",
-    "tests/testing/suite_check/test_reports.py",
-    "tests/testing/test_django_in_simulator.py",
-    "tests/testing/test_explore_in_pytest.py",
-    "tests/testing/test_machine_tasks.py",
-    "tests/testing/test_pytest_versions.py",
-    "tests/testing/web/test_databases.py",
-    "tests/testing/web/test_django.py",
-    "tests/testing/web/test_django_databases.py",
-    "tests/testing/web/test_guide.py",
-)
-"""The other files that are not sampled, because one test takes several seconds."""
+SLOW_FILES = tuple(Path(__file__).with_name("slow_files.txt").read_text().split())
+"""The other files that are not sampled, because their samples take more than a second of CPU time, or wait for long."""
 
 CASES_PER_SAMPLE = 20
 """The release checks run one of this many `long` cases of a test, and at least one."""
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare each worker of the short selection the import of the files that it leaves out."""
+    is_short = config.getoption("markexpr") == "short and not long"
+    if is_short and not is_sampled(collection_path.relative_to(config.rootpath).as_posix()):
+        return True
+    return None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -100,8 +57,12 @@ def mark_representatives(items: list[pytest.Item]) -> None:
     mark_first_cases([item for item in items if item.path not in covered], "representative")
 
 
+def is_sampled(test: str) -> bool:
+    return not test.startswith(NOT_SAMPLED + SLOW_FILES)
+
+
 def mark_short(items: list[pytest.Item]) -> None:
-    mark_first_cases([item for item in items if not item.nodeid.startswith(NOT_SAMPLED + SLOW_FILES)], "short")
+    mark_first_cases([item for item in items if is_sampled(item.nodeid)], "short")
     sampled_models = set()
     for item in items:
         if item.nodeid.startswith(UNIT_TESTS):
@@ -109,7 +70,7 @@ def mark_short(items: list[pytest.Item]) -> None:
         if is_model(item):
             item.add_marker("model")
             function = item.nodeid.partition("[")[0]
-            if function not in sampled_models:
+            if is_sampled(function) and function not in sampled_models:
                 item.add_marker("short")
                 sampled_models.add(function)
 
