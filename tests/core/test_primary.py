@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from palm.core.effect import ReadReplicaSet, WriteReplicaSet
+from palm.core.effect import Dial, ReadReplicaSet, WriteReplicaSet
 from palm.core.event import Elected, InstanceDown, InstancesListed, InstanceUp, ReplicaSetRead, ReplicaSetWritten, Tick
 from palm.core.message import Refused
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS
 from palm.core.store.key_value import StoreContent
+from palm.core.store.primary import REDIAL_AFTER_NS
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS
 from palm.core.store.replica import Fetch, State
 from palm.core.store.requests import HOLD_TIMEOUT_NS
@@ -278,3 +279,33 @@ def test_persistent_replica_counts_while_some_instance_has_not_been_asked() -> N
     harness.confirm_written(record)
     assert LAST.peer not in harness.primary.backups.by_peer and harness.primary.record == record
     assert "disk-9" in [one.copy for one in record.members]
+
+
+# -- choosing backups -------------------------------------------------------------------------------------------------
+
+
+def test_dead_instances_are_not_dialed_in_a_loop() -> None:
+    """They stay registered until their leases expire, and there are more of them than the primary needs backups."""
+    harness = PrimaryHarness(NEAR, FAR, LAST)
+    harness.find(record_of(OWN))
+    dialed = []
+    for _ in range(100):
+        for peer in harness.siblings:
+            harness.primary.on_bounced(peer)
+        dialed += [effect.peer for effect in harness.advance(REDIAL_AFTER_NS // 100) if isinstance(effect, Dial)]
+    assert dialed == []
+
+
+def test_dropped_instance_is_tried_again_once_a_backup_fails() -> None:
+    """It may have recovered, and the failed backup may stay registered forever."""
+    harness = PrimaryHarness(NEAR, FAR, LAST)
+    harness.find(record_of(OWN))
+    harness.primary.on_bounced(NEAR.peer)
+    for _ in range(2 * REDIAL_AFTER_NS // HEARTBEAT_INTERVAL_NS):
+        harness.advance(HEARTBEAT_INTERVAL_NS)
+        assert harness.primary.backups.by_peer.keys() == {FAR.peer, LAST.peer}
+        for one in (FAR, LAST):
+            harness.primary.backups.links.on_message(one.peer, harness.now)
+    harness.primary.on_bounced(FAR.peer)
+    harness.advance()
+    assert harness.primary.backups.by_peer.keys() == {NEAR.peer, LAST.peer}

@@ -52,12 +52,16 @@ REPLICA_COUNT = 3
 REMOVAL_PAUSE_NS = 1_000_000
 """The pause between deleting two batches of expired keys, which lets the instance handle other events."""
 
+REDIAL_AFTER_NS = 3_000_000_000
+"""How long after it was dropped a suspected instance may replace another suspected one, since it may have recovered."""
+
 
 class _Candidate(NamedTuple):
     """An instance that could hold a backup. The fields are in order of importance, and the best one sorts first."""
 
     is_unlisted: bool
     is_unhealthy: bool
+    was_suspected: bool
     is_unconnected: bool
     started_ms: int
     peer: Peer
@@ -138,6 +142,10 @@ class Primary:
         """Sets of in-sync replicas that this instance tried to write to the registry, without learning whether it
         succeeded. Until a later registry update succeeds, a store write is acknowledged only when the write has also
         reached every replica in these unconfirmed sets.
+        """
+        self._suspected_at: dict[Peer, int] = {}
+        """When each registered instance was last suspected, unless it has responded since. This outlasts the
+        connection, because a dead instance stays in the registry until its lease expires.
         """
         self._elected_at = now
         self._unserved_since: int | None = None
@@ -284,11 +292,21 @@ class Primary:
 
     def update_siblings(self, siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
         """Connect to the other instances of this server that hold a replica of the store or should receive one."""
-        effects = self.backups.connect_to(self._peers_to_connect(siblings), siblings, now)
+        self._update_suspects(siblings, now)
+        effects = self.backups.connect_to(self._peers_to_connect(siblings, now), siblings, now)
         self._recovery.forget_lost_source()
         return effects
 
-    def _peers_to_connect(self, siblings: Mapping[Peer, Instance]) -> list[Peer]:
+    def _update_suspects(self, siblings: Mapping[Peer, Instance], now: int) -> None:
+        for peer, backup in self.backups.by_peer.items():
+            if backup.link.suspected:
+                self._suspected_at[peer] = now
+            elif backup.link.has_responded:
+                self._suspected_at.pop(peer, None)
+        if self._suspected_at:
+            self._suspected_at = {peer: at for peer, at in self._suspected_at.items() if peer in siblings}
+
+    def _peers_to_connect(self, siblings: Mapping[Peer, Instance], now: int) -> list[Peer]:
         """Choose the instances that the primary should connect to.
 
         The primary connects to the in-sync replicas, and to enough other instances to reach `REPLICA_COUNT` replicas.
@@ -301,9 +319,12 @@ class Primary:
         in_sync = siblings.keys() & {member.peer for member in members}
         candidates = []
         for peer, sibling in siblings.items():
-            backup = self.backups.by_peer.get(peer)
-            is_unhealthy = sibling.draining or (backup is not None and backup.link.suspected)
-            candidates.append(_Candidate(peer not in in_sync, is_unhealthy, backup is None, sibling.started_ms, peer))
+            was_suspected = peer in self._suspected_at
+            is_unhealthy = sibling.draining or (was_suspected and now - self._suspected_at[peer] < REDIAL_AFTER_NS)
+            is_unconnected = peer not in self.backups.by_peer
+            candidates.append(
+                _Candidate(peer not in in_sync, is_unhealthy, was_suspected, is_unconnected, sibling.started_ms, peer)
+            )
         candidates.sort()
         count = max(REPLICA_COUNT - 1, len(in_sync))  # writes wait for every in-sync replica, however many there are
         return [candidate.peer for candidate in candidates[:count]]
