@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import REPOSITORY, Fleet, answer_of, python_path
 
-COMMIT = "95bdca75"
-"""Release 0.12.0."""
+COMMIT = "17c15eb6"
+"""Release 0.13.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""
