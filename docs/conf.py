@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import posixpath
 import re
 import shutil
 import subprocess
@@ -35,18 +36,27 @@ _linked_folders: set[Path] = set()
 
 
 def _add_contents(app: Any, name: str, source: list[str]) -> None:
-    """Build the sidebar from the README's table of pages, with one group per row, and from the reference's index."""
+    """Build the sidebar from docs/index.md, with one group per heading, and from the reference's index."""
     if name == "docs/api":
-        pages = list(dict.fromkeys(re.findall(r"\]\((reference/[\w-]+)\.md", source[0])))
-        source[0] += "\n```{toctree}\n:hidden:\n\n" + "\n".join(pages) + "\n```\n"
+        source[0] += _toctree(re.findall(r"\]\((reference/[\w-]+)\.md", source[0]))
     if name != root_doc:
         return
-    for caption, links in re.findall(r"^\| (\w+) \| (\[.*)", source[0], re.MULTILINE):
-        pages = re.findall(r"\]\(([\w./-]+)\.md\)", links)
-        if caption == "Internals":
-            pages += ["protos/README"]
-            pages += [f"docs/internals/{page.stem}" for page in sorted((ROOT / "docs/internals").glob("*.md"))]
-        source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n" + "\n".join(pages) + "\n```\n"
+    source[0] += _toctree(["docs/index"])
+    _, *parts = (ROOT / "docs/index.md").read_text(encoding="utf-8").split("\n## ")
+    for part in parts:
+        pages = [posixpath.normpath(f"docs/{link}") for link in re.findall(r"\]\(([\w./-]+)\.md\)", part)]
+        source[0] += _toctree(pages, caption=part.partition("\n")[0])
+
+
+def _toctree(pages: list[str], caption: str = "") -> str:
+    options = f":hidden:\n:caption: {caption}" if caption else ":hidden:"
+    return f"\n```{{toctree}}\n{options}\n\n" + "\n".join(dict.fromkeys(pages)) + "\n```\n"
+
+
+def _hide_moved_page(app: Any, name: str, source: list[str]) -> None:
+    """Keep an old address that a released message or docstring names, but leave it out of the sidebar and search."""
+    if source[0].startswith("This page has moved"):
+        source[0] = "---\norphan: true\nnosearch: true\n---\n" + source[0]
 
 
 def _link_folders(app: Any, name: str, source: list[str]) -> None:
@@ -106,6 +116,7 @@ def _write_front_page(app: Any, error: Exception | None) -> None:
 
 def setup(app: Any) -> None:
     app.connect("source-read", _add_contents)
+    app.connect("source-read", _hide_moved_page)
     app.connect("source-read", _link_folders)
     app.connect("html-collect-pages", _folder_pages)
     app.connect("html-page-context", _add_section_search)
