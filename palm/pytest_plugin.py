@@ -157,7 +157,7 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--palm-accept-all needs --palm-check")
     saves_headers = config.getoption("--palm-save-headers")
     if file := config.getoption("--palm-save-calls"):
-        from palm.testing.checker.saved.saving import CallSaver
+        from palm.testing.server_check.saved.saving import CallSaver
 
         config.pluginmanager.register(CallSaver(config.invocation_params.dir / file, saves_headers=saves_headers))
     elif saves_headers:
@@ -283,9 +283,9 @@ def _web_state_restored(item: pytest.Function) -> AbstractContextManager[None]:
     """Keep a web application unchanged by the fixtures that pytest sets up before `explore` creates its own."""
     if not _is_explored(item):
         return nullcontext()
-    from palm.testing.explorer.module_state import ModuleState
-    from palm.testing.explorer.pytest_session import fixture_code
-    from palm.testing.explorer.web_tests import calls_serve_web
+    from palm.testing.isolation.module_state import ModuleState
+    from palm.testing.isolation.web_tests import calls_serve_web
+    from palm.testing.pytest_items import fixture_code
 
     code = fixture_code(item)
     return ModuleState(item.module, test_code=code).restored() if calls_serve_web(code) else nullcontext()
@@ -358,11 +358,12 @@ def pytest_runtest_makereport(
     if latest is None:
         return report
     from palm.testing import reports
+    from palm.testing.explorer.pytest_report import explored_failure
 
     seed = getattr(getattr(item, "callspec", None), "params", {}).get("palm_seed")
     lines = []
     if session is not None:
-        lines = reports.explored_failure(session, item) if report.failed else []
+        lines = explored_failure(session, item) if report.failed else []
         if session.exploration is not None and not session.replay:
             vars(report)["palm_coverage"] = str(session.exploration.coverage)
         del item.stash[_EXPLORE_SESSION]

@@ -13,7 +13,7 @@ from palm.testing.explorer.decorator import explore
 from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, befall, inject_faults
 from palm.testing.harness import Harness
 from palm.testing.reduction import check_reduction
-from palm.testing.reproduction.isolation import reproduce
+from palm.testing.reproduction.child_process import reproduce
 from palm.testing.rules import ledger_is_exact, nothing_is_open
 from palm.testing.simulate import Link, Simulation, simulate
 from palm.testing.weak_tests import WeakTestWarning

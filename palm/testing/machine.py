@@ -24,9 +24,9 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
 from palm.testing import rules
-from palm.testing.empty_directory import empty_directory_hint
-from palm.testing.explorer.module_state import ModuleState
-from palm.testing.explorer.runner import restored_environment
+from palm.testing.isolation.environment import restored_environment
+from palm.testing.isolation.module_state import ModuleState
+from palm.testing.project.empty_directory import empty_directory_hint
 from palm.testing.simulate import Simulation
 from palm.testing.weak_tests import WeakTestWarning
 

@@ -12,26 +12,10 @@ import pytest
 from palm.errors import PalmError
 from palm.sim.timeline.explain import Explanation, explain, idle_instances
 from palm.sim.timeline.page import failure_page
-from palm.testing.explorer.pytest_session import node_argument
-from palm.testing.explorer.session import Session
+from palm.testing.pytest_items import node_argument
 from palm.testing.recorder import Recording, write_scenario
 
 FOUND_DIRECTORY = Path("scenarios", "found")
-
-
-def explored_failure(session: Session, item: pytest.Item) -> list[str]:
-    """Return the extra report lines for a test that failed under `explore`: a debugging command and the path of an HTML
-    report.
-
-    The explanation of the failure is not included, because it is already attached to the test's exception.
-    """
-    if session.failure is None:
-        return []
-    command, error = session.replay_command(), session.failure.error
-    return [
-        *([f"debug: {command} --palm-debug"] if session.failure.plan.points else []),
-        _write_page(session.failure.explanation, item, _slug(item), f"{type(error).__name__}: {error}", command),
-    ]
 
 
 def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, error: str) -> list[str]:
@@ -40,11 +24,11 @@ def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, 
     """
     options = [] if seed is None else ["--palm-seed", str(seed)]
     command = shlex.join(["pytest", node_argument(item), *options])
-    explanation, name = explain(recording.timeline), f"{_slug(item)}-{recording.trace_hash[:8]}"
+    explanation, name = explain(recording.timeline), f"{file_stem(item)}-{recording.trace_hash[:8]}"
     lines = [explanation.as_text(), ""] if recording.timeline.steps else []
     lines += [f"replay: {command}", f"trace {recording.trace_hash}"]
     if recording.timeline.steps:
-        lines.append(_write_page(explanation, item, name, error, command))
+        lines.append(write_page(explanation, item, name, error, command))
     plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.testing.plugin"]
     first_line = error.partition("\n")[0]
     about = f"The steps of {item.nodeid} before it failed: {first_line:.200}"
@@ -68,11 +52,11 @@ def weak_test_reasons(recording: Recording) -> list[str]:
     return [*reasons, "no fault touched a message"] if recording.had_no_effective_fault else reasons
 
 
-def _slug(item: pytest.Item) -> str:
+def file_stem(item: pytest.Item) -> str:
     return re.sub(r"[^a-z0-9]+", "-", item.nodeid.partition("::")[2].lower()).strip("-")[:80]
 
 
-def _write_page(explanation: Explanation, item: pytest.Item, name: str, error: str, command: str) -> str:
+def write_page(explanation: Explanation, item: pytest.Item, name: str, error: str, command: str) -> str:
     file = item.config.rootpath / FOUND_DIRECTORY / f"{name}.html"
     try:
         file.parent.mkdir(parents=True, exist_ok=True)

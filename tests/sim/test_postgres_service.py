@@ -25,7 +25,7 @@ from palm.sim.services.postgres import server, sql
 from palm.sim.timeline.explain import explain
 from palm.sim.user_code.effects import Kill, LoseReply, Refuse
 from palm.testing import Simulation
-from tests.testing.test_explore import failure_of
+from tests.testing.explorer.test_explore import failure_of
 
 ADD = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
 BALANCE = "SELECT balance FROM accounts WHERE id = 1"

@@ -6,7 +6,7 @@ import pytest
 
 import palm
 from palm.testing import PalmMachine, explore
-from tests.check.conftest import check  # noqa: F401  # a fixture
+from tests.testing.server_check.conftest import check  # noqa: F401  # a fixture
 from tests.testing.test_machine_setup import run_example
 
 SEATS = """

@@ -10,8 +10,8 @@ from urllib.parse import quote, unquote
 
 from palm.cli.cluster import add_header_option, header
 from palm.errors import BadRequest
-from palm.testing.checker.calls import Call
-from palm.testing.checker.headers import results_needed_by
+from palm.testing.server_check.calls import Call
+from palm.testing.server_check.headers import results_needed_by
 from palm.wire.metadata import encode_metadata
 
 _OWN_HEADER = "--using-header"

@@ -24,12 +24,12 @@ from palm.cli.output import print_error, print_notice, print_text
 from palm.cli.parser import CommandParser
 from palm.core.text.printable import printable_lines
 from palm.errors import BadRequest, PalmError
-from palm.testing.checker.calls import ONE_INSTANCE, Workload
-from palm.testing.checking import accepted
-from palm.testing.explorer.plan import Plan
+from palm.testing.findings import accepted
+from palm.testing.injection.plan import Plan
+from palm.testing.server_check.calls import ONE_INSTANCE, Workload
 
 if TYPE_CHECKING:
-    from palm.testing.checker.trials import Trials
+    from palm.testing.server_check.trials import Trials
 
 PASSED, FAILED, NOTHING_CHECKED = 0, 1, 2
 BUDGET_S = 60
@@ -76,11 +76,11 @@ def _check(args: argparse.Namespace) -> int:
         raise BadRequest("this command needs Hypothesis: install PALM with its extra `testing`")
     from palm.cli.check import report as check_report
     from palm.cli.check.loading import load_subject
-    from palm.testing.checker.checker import Checker, Report
-    from palm.testing.checker.guard import Guard
-    from palm.testing.checker.saved.choice import choose_calls
-    from palm.testing.checker.saved.records import read_records
-    from palm.testing.checker.trials import Trials
+    from palm.testing.project.guard import Guard
+    from palm.testing.server_check.checker import Checker, Report
+    from palm.testing.server_check.saved.choice import choose_calls
+    from palm.testing.server_check.saved.records import read_records
+    from palm.testing.server_check.trials import Trials
 
     recover_target(args)
     folder, program = Path.cwd(), program_of(args.target, ())

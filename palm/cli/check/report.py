@@ -15,10 +15,10 @@ from xml.etree import ElementTree
 from palm.cli.check.call_options import call_arguments
 from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
-from palm.testing.checker.calls import ONE_INSTANCE, Call
-from palm.testing.checker.checker import Finding, Report
-from palm.testing.checker.saved.choice import Choice
-from palm.testing.checking.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
+from palm.testing.findings.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
+from palm.testing.server_check.calls import ONE_INSTANCE, Call
+from palm.testing.server_check.checker import Finding, Report
+from palm.testing.server_check.saved.choice import Choice
 
 MAX_SHOWN_NOTES = 6
 LONG_CHECK_S = 600

@@ -1,6 +1,6 @@
 """The process of a reproduction, which loads the user's code under the guard of `palm check`.
 
-`palm.testing.reproduction.isolation` starts it with the paths of three files: the request, the report and the stack.
+`palm.testing.reproduction.child_process` starts it with the paths of the request, the report and the stack.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from palm.cli.check.loading import load_servers
+from palm.cli.guarded_loading import load_servers
 from palm.cli.loading import program_of
 from palm.cli.output import print_text
 from palm.errors import PalmError, Snooze
@@ -27,9 +27,9 @@ from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.sim.user_code.user_files import describe_error
-from palm.testing.checker.connections import SetupConnections
-from palm.testing.checker.guard import Guard
-from palm.testing.reproduction.isolation import MAX_CPU_S
+from palm.testing.project.guard import Guard
+from palm.testing.project.setup_function import SetupConnections
+from palm.testing.reproduction.child_process import MAX_CPU_S
 from palm.testing.reproduction.simulated_run import SimulatedRun
 from palm.testing.reproduction.values import Event, Message, Project
 from palm.testing.simulate import Simulation

@@ -22,8 +22,8 @@ from palm.messaging.dead_letters.file_store import DeadLetterStore, default_fold
 from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from palm.tasks.requests import check_id
 from palm.tasks.table import TaskTable, is_missing
+from palm.testing.reproduction.child_process import Outcome, run_isolated
 from palm.testing.reproduction.incidents import Incident, incident_of_letter, incident_of_task
-from palm.testing.reproduction.isolation import Outcome, run_isolated
 from palm.testing.reproduction.values import CRASH, Failure, Message, Project
 from palm.testing.reproduction.verdicts import difference
 from palm.wire.metadata import encode_metadata

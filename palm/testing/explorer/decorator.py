@@ -12,10 +12,10 @@ from typing import Any, overload
 from palm.errors import BadRequest, did_you_mean
 from palm.testing.explorer import examples
 from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, Failure, Options
-from palm.testing.explorer.module_state import ModuleState
-from palm.testing.explorer.plan import FAULTS, Plan
-from palm.testing.explorer.runner import Runner
 from palm.testing.explorer.session import Session, WeakTestWarning
+from palm.testing.injection.plan import FAULTS, Plan
+from palm.testing.injection.runner import Runner
+from palm.testing.isolation.module_state import ModuleState
 from palm.testing.simulate import Simulation
 
 Test = Callable[..., Any]

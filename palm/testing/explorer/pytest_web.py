@@ -18,9 +18,10 @@ import pytest
 
 from palm.sim.user_code import web_test
 from palm.sim.user_code.patching.patches import patched
-from palm.testing.explorer.pytest_session import FIRST_TEARDOWN_FAILED, MOVED_FIXTURES, discard_fixtures, fixture_code
-from palm.testing.explorer.reachable_code import MentionIndex
+from palm.testing.explorer.pytest_session import FIRST_TEARDOWN_FAILED, MOVED_FIXTURES, discard_fixtures
+from palm.testing.isolation.reachable_code import MentionIndex
 from palm.testing.notes import add_note
+from palm.testing.pytest_items import fixture_code
 from palm.testing.simulate import Simulation
 
 _FAILED = pytest.StashKey["pytest.FixtureDef[Any]"]()

@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 
 from palm.sim.timeline.model import Step
 from palm.testing.explorer.exploration import Exploration, Failure, Options
-from palm.testing.explorer.module_state import ModuleState
-from palm.testing.explorer.plan import Plan
+from palm.testing.injection.plan import Plan
+from palm.testing.isolation.module_state import ModuleState
 from palm.testing.simulate import Simulation
 from palm.testing.weak_tests import WeakTestWarning as WeakTestWarning
 

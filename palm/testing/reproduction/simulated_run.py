@@ -24,8 +24,8 @@ from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.tasks.names import is_django_route
 from palm.tasks.requests import NewTask, request_for
 from palm.tasks.table import TaskTable
-from palm.testing.checker.django_project import start_workers
-from palm.testing.checker.subject import Setup
+from palm.testing.project.django_project import start_workers
+from palm.testing.project.setup_function import Setup
 from palm.testing.reproduction.values import CRASH, Event, Failure, Message
 from palm.testing.simulate import Simulation
 

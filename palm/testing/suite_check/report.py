@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from palm.testing.checking.finding_text import advise_accepting, counted, describe_counts, wrapped
+from palm.testing.findings.finding_text import advise_accepting, counted, describe_counts, wrapped
 from palm.testing.suite_check.grouping import Occurrence, group_by_race, group_replay
 from palm.testing.suite_check.results import Finding, Result
 

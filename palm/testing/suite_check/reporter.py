@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from palm.errors import BadRequest
-from palm.testing.checking import accepted
-from palm.testing.checking.finding_text import counted
+from palm.testing.findings import accepted
+from palm.testing.findings.finding_text import counted
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.report import Report, headline
 from palm.testing.suite_check.results import Result

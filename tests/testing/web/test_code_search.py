@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.testing.explorer import reachable_code
-from palm.testing.explorer.web_tests import calls_serve_web, serves_one_plain_process
+from palm.testing.isolation import reachable_code
+from palm.testing.isolation.web_tests import calls_serve_web, serves_one_plain_process
 
 COUNT = 7
 numbers = st.sets(st.integers(0, COUNT - 1), max_size=2)

@@ -9,7 +9,7 @@ import asyncio, gc, sys, weakref
 import httpx, pytest
 from fastapi import FastAPI
 from palm.testing import Simulation, explore
-from palm.testing.explorer.module_state import ModuleState
+from palm.testing.isolation.module_state import ModuleState
 
 app = FastAPI()
 sys.library_state = weakref.WeakKeyDictionary()

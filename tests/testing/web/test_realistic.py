@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.testing import Simulation, explore
-from palm.testing.explorer.plan import Plan
+from palm.testing.injection.plan import Plan
 from tests.support.users_project import command
 from tests.testing.web.applications import bank, charge, create_fastapi, create_flask
 

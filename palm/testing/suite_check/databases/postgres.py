@@ -16,7 +16,7 @@ from palm.errors import HarnessError
 from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.sql import rewrite
-from palm.testing.checking.inspector import Inspector
+from palm.testing.findings.inspector import Inspector
 from palm.testing.suite_check.databases import postgres_catalog
 from palm.testing.suite_check.databases.edits import postgres_literal, postgres_statements
 from palm.testing.suite_check.databases.rows import (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 from palm.sim.libraries.django import sessions
 from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
-from palm.testing.checking.facts import MARK, Fact, parse
+from palm.testing.findings.facts import MARK, Fact, parse
 
 if TYPE_CHECKING:
     from palm.testing.simulate import Simulation

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 
 from palm.sim.timeline.explain import all_steps, location
 from palm.sim.timeline.model import Execution, Step
-from palm.testing.checking.facts import Fact
-from palm.testing.checking.finding_text import describe_difference, wrapped
-from palm.testing.checking.outcomes import Difference, Masks
+from palm.testing.findings.facts import Fact
+from palm.testing.findings.finding_text import describe_difference, wrapped
+from palm.testing.findings.outcomes import Difference, Masks
 from palm.testing.suite_check.direct_calls.delivery import RETURNED, WANTS_RETRY
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.findings import findings_of

@@ -33,7 +33,7 @@ from palm.sim.services import postgres
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.sim.user_code.user_files import is_palm_file, raised_at
-from palm.testing.checking import audit_events
+from palm.testing.project import audit_events
 from palm.testing.suite_check.results import NotChecked, Skipped
 
 MAX_CPU_S = 600

@@ -14,9 +14,9 @@ from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.races import Race
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
-from palm.testing.checking.facts import Fact
-from palm.testing.checking.finding_text import describe_difference, wrapped
-from palm.testing.checking.outcomes import Difference
+from palm.testing.findings.facts import Fact
+from palm.testing.findings.finding_text import describe_difference, wrapped
+from palm.testing.findings.outcomes import Difference
 from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.advice import advice_for

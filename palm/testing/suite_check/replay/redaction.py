@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from palm.sim.timeline.model import AWAIT, EVENT, RETURN, START, Step, Timeline
-from palm.testing.checking.facts import Fact, leaves, parse
+from palm.testing.findings.facts import Fact, leaves, parse
 from palm.testing.suite_check.databases.rows import Row
 from palm.testing.suite_check.recording.requests import Request
 

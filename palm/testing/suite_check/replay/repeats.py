@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from urllib.parse import unquote
 
 from palm.sim.timeline.model import Execution, Step
-from palm.testing.checking.outcomes import Difference
+from palm.testing.findings.outcomes import Difference
 from palm.testing.suite_check.databases.rows import NEW, Changes, Table, bare_name
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.redaction import sent_fields

@@ -21,7 +21,7 @@ from palm.sim.timeline.model import MAX_STEPS, Execution, Step, Timeline
 from palm.sim.user_code.effects import SQL_KINDS, Delay, Effect, Fault, Kill, Phase
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.system.import_time import EPOCH_NS
-from palm.testing.checking.facts import Fact
+from palm.testing.findings.facts import Fact
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import Changes, DatabaseCopy, facts_of
 from palm.testing.suite_check.recording.requests import Request, Write, writes_in

@@ -34,8 +34,8 @@ from palm.sim.user_code.processes.mutable_parts import library_globals
 from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.tasks import user_transaction
-from palm.testing.explorer.exploration import GC_THRESHOLDS
-from palm.testing.explorer.module_state import is_test_module
+from palm.testing.injection.runner import GC_THRESHOLDS
+from palm.testing.isolation.module_state import is_test_module
 from palm.testing.recorder import Recording
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import DatabaseCopy

@@ -17,8 +17,8 @@ from palm.sim.libraries.sqlalchemy import queries as sqlalchemy_orm
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.races import plausible_races
 from palm.sim.timeline.targets import is_transaction_control, targets_of
-from palm.testing.checking.facts import Fact
-from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
+from palm.testing.findings.facts import Fact
+from palm.testing.findings.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.suite_check.databases.rows import DELETED, NEW, bare_name
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay import repeats

@@ -11,7 +11,7 @@ from palm.sim.user_code.effects import SQL_KINDS
 from palm.sim.user_code.origin import Message, SourceLine
 from palm.sim.user_code.user_files import is_user_file
 from palm.tasks.names import task_name
-from palm.testing.explorer.redelivery import changes_data
+from palm.testing.injection.redelivery import changes_data
 
 
 class Calls:

@@ -21,8 +21,8 @@ from palm.sim.user_code.environment import current_environment, outside_user_cod
 from palm.sim.user_code.filesystem import file_backups
 from palm.sim.user_code.filesystem.sqlite import path_of
 from palm.sim.user_code.patching.imports import when_imported
-from palm.testing.checking import audit_events
-from palm.testing.checking.facts import Fact
+from palm.testing.findings.facts import Fact
+from palm.testing.project import audit_events
 
 _PALMS_OWN = re.compile(r"/palm-(run|postgres|backup)-|^/(dev|proc)/")
 _changed_by_thread: dict[int, Changes] = {}

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from functools import reduce
 from operator import and_
 
-from palm.testing.checking.facts import TASK, Fact
-from palm.testing.checking.outcomes import Difference, Masks, Outcome, difference
+from palm.testing.findings.facts import TASK, Fact
+from palm.testing.findings.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.suite_check.sends.model import GUESSED
 
 _KEY_NAME = re.compile(r"(.*[._])?id")

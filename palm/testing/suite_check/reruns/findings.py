@@ -11,9 +11,9 @@ from typing import NamedTuple
 from palm.sim.timeline.explain import all_steps, location
 from palm.sim.timeline.model import CALL, EVENT, RETURN, Step
 from palm.sim.user_code.sites import function_at
-from palm.testing.checking.facts import TASK, Fact, parse
-from palm.testing.checking.finding_text import describe_difference, wrapped
-from palm.testing.checking.outcomes import Difference
+from palm.testing.findings.facts import TASK, Fact, parse
+from palm.testing.findings.finding_text import describe_difference, wrapped
+from palm.testing.findings.outcomes import Difference
 from palm.testing.suite_check.replay.redaction import Redaction
 from palm.testing.suite_check.replay.verdicts import ERRORS
 from palm.testing.suite_check.reruns.calls import users_lines

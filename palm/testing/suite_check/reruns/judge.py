@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from palm.sim.timeline.model import RETURN, Step
-from palm.testing.checking.outcomes import Masks
-from palm.testing.explorer.plan import Point
+from palm.testing.findings.outcomes import Masks
+from palm.testing.injection.plan import Point
 from palm.testing.suite_check.reruns import calls, comparison
 from palm.testing.suite_check.reruns.findings import FAILED, LOST, RACE, REPEATED, WRONG, Verdict, finding_of
 from palm.testing.suite_check.reruns.runs import Rerun, Variant

@@ -13,8 +13,8 @@ from functools import cache
 from palm.sim.cluster import ServerSpec
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.user_code.patching.patches import patched
-from palm.testing.explorer.exploration import GC_THRESHOLDS, MIN_HANG_CPU_S
-from palm.testing.explorer.injector import Limits
+from palm.testing.injection.injector import MIN_HANG_CPU_S, Limits
+from palm.testing.injection.runner import GC_THRESHOLDS
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.reruns.calls import Calls, writes_of

@@ -20,13 +20,13 @@ from palm.sim.user_code.patching.patches import patched
 from palm.tasks.names import task_name
 from palm.tasks.records import parse_queue
 from palm.tasks.states import state_named
-from palm.testing.checking.facts import TASK, Fact, parse
-from palm.testing.checking.inspector import Inspector
-from palm.testing.checking.state import data_files, read_data
-from palm.testing.explorer.injector import HANG_AFTER_NS, WATCHDOG_INTERVAL_NS, Hang, Injector, Limits
-from palm.testing.explorer.module_state import ModuleState, is_test_module
-from palm.testing.explorer.plan import Plan, Point
-from palm.testing.explorer.runner import restored_environment
+from palm.testing.findings.facts import TASK, Fact, parse
+from palm.testing.findings.inspector import Inspector
+from palm.testing.findings.state import data_files, read_data
+from palm.testing.injection.injector import HANG_AFTER_NS, WATCHDOG_INTERVAL_NS, Hang, Injector, Limits
+from palm.testing.injection.plan import Plan, Point
+from palm.testing.isolation.environment import restored_environment
+from palm.testing.isolation.module_state import ModuleState, is_test_module
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.reruns.calls import Calls
 from palm.testing.suite_check.reruns.changed_files import Changes, changes_undone, without_folders

@@ -10,8 +10,8 @@ from typing import Any, Literal
 import pytest
 
 from palm.sim.user_code.patching.patches import patched
-from palm.testing.explorer.module_state import ModuleState
-from palm.testing.explorer.pytest_session import fixture_code, node_argument
+from palm.testing.isolation.module_state import ModuleState
+from palm.testing.pytest_items import fixture_code, node_argument
 from palm.testing.recorder import Recording
 from palm.testing.suite_check.reruns.planner import Planner, WatchedTest
 

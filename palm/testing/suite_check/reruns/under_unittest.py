@@ -10,7 +10,7 @@ from copy import copy
 from typing import Any
 
 from palm.sim.user_code.patching.patches import patched
-from palm.testing.explorer.module_state import ModuleState
+from palm.testing.isolation.module_state import ModuleState
 from palm.testing.suite_check.reruns.planner import Planner
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from palm.sim.timeline.model import Step
-from palm.testing.checking.facts import MARK, Fact, parse
+from palm.testing.findings.facts import MARK, Fact, parse
 from palm.testing.suite_check.databases.rows import NEW, Table, bare_name
 from palm.testing.suite_check.recording.requests import Write
 from palm.testing.suite_check.replay.runs import Commits, Run, Runs, writes_of

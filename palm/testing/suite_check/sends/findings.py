@@ -8,7 +8,7 @@ from palm.sim.timeline.explain import all_steps, cite, location
 from palm.sim.timeline.model import Step
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.sites import function_at
-from palm.testing.checking.finding_text import wrapped
+from palm.testing.findings.finding_text import wrapped
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.advice import describe_lock
 from palm.testing.suite_check.replay.blame import function_name, race_behind

@@ -13,7 +13,7 @@ from uuid import UUID
 from palm.sim.timeline.model import Step
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.sim.user_code.origin import SourceLine
-from palm.testing.checking.facts import Fact
+from palm.testing.findings.facts import Fact
 
 OUTGOING = "outgoing"
 """The kind of a send's step in the timeline."""
