@@ -59,7 +59,7 @@ def prose(page: Path) -> str:
 
 def has_moved(page: Path) -> bool:
     """Whether the page is an old address, kept because a released message or docstring names it."""
-    return page.read_text(encoding="utf-8").startswith("This page has moved")
+    return page.suffix == ".md" and page.read_text(encoding="utf-8").startswith("This page has moved")
 
 
 def current_pages(folder: Path) -> list[Path]:
@@ -84,9 +84,8 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
             continue
         file, _, anchor = link.partition("#")
         target = (page.parent / file).resolve() if file else page
-        if not target.exists() or (anchor and anchor not in anchors(target)):
-            broken.append(link)
-        elif target.suffix == ".md" and has_moved(target):
+        is_current = target.exists() and not has_moved(target)
+        if not is_current or (anchor and anchor not in anchors(target)):
             broken.append(link)
     assert broken == []
 
