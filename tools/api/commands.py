@@ -7,6 +7,7 @@ module reads `_actions`.
 from __future__ import annotations
 
 import argparse
+import posixpath
 import re
 from collections.abc import Iterable, Iterator
 
@@ -36,7 +37,7 @@ RULES = {
     "health": "status.md#failures-of-palm-health",
     "restart": "stops.md",
     "drain": "stops.md",
-    "cancel": "cancellation.md",
+    "cancel": "../functions.md#cancellation",
     "dlq": "status.md#dead-letters-in-palm-dlq",
     "journal": "journal.md",
     "secure": "processes.md#secure-mode",
@@ -45,7 +46,7 @@ RULES = {
     "simulate": "scenarios.md#running-a-scenario",
     "scenario": "scenarios.md",
 }
-"""The hand-written pages that each command links to."""
+"""The hand-written pages that each command links to, relative to docs/reference."""
 
 Rows = dict[str, str]
 """The rows of a table of arguments, by each argument's longest name."""
@@ -77,7 +78,8 @@ def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows) -> Itera
         yield "These arguments apply to all of its subcommands:\n"
     yield from _arguments(_rows(parser) | shared, cluster)
     if name in RULES:
-        yield "See also: " + "; ".join(f"docs/reference/{page}" for page in RULES[name].split()) + ".\n"
+        pages = (posixpath.normpath(f"docs/reference/{page}") for page in RULES[name].split())
+        yield f"See also: {'; '.join(pages)}.\n"
     for word, subcommand in subcommands.items():
         spellings = [other for other in subcommands if subcommands[other] is subcommand]
         if word != spellings[0]:

@@ -65,7 +65,7 @@ def middleware(method: F, /) -> F:
     To give each concurrent message its own resource, such as a database session, set a context variable before the
     `yield`.
 
-    See docs/reference/function-rules.md#middleware for generators, batches, retries and exceptions.
+    See docs/middleware.md#rules for generators, batches, retries and exceptions.
     """
     if not inspect.isfunction(method):
         raise BadRequest(f"@palm.middleware needs a method, as in `def check(self, call)`, but got {method!r:.80}")

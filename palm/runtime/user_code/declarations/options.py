@@ -256,7 +256,7 @@ def function(
     `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
     a numpy array with one row per message.
 
-    See docs/reference/function-rules.md#options and docs/reference/cancellation.md for the details.
+    See docs/functions.md for the details.
     """
 
     def decorate(decorated: F) -> F:
