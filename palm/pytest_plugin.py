@@ -481,7 +481,7 @@ class ScenarioItem(pytest.Item):
 
         result = run(self.scenario, self.seed)
         self.user_properties.append(("trace", result.trace_hash))
-        self.run_warnings = [result.private_variables] if result.private_variables else []
+        self.run_warnings = [text for text in (result.private_variables, *result.notes) if text]
         if result.verdict is not Verdict.HOLDS:
             raise ScenarioFailed(result, self._shrink(result) if result.verdict is Verdict.BROKEN else "")
         if result.total_failure:

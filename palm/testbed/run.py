@@ -16,7 +16,7 @@ from palm.core.ledger import Ledger
 from palm.errors import ScenarioError
 from palm.net.system.parent_death import has_parent_death_signal
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, worst_verdict
+from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, notes_of, worst_verdict
 from palm.scenario.checks.total_failure import describe_total_failure
 from palm.scenario.expectations import Expect
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
@@ -62,6 +62,8 @@ class RealResult:
     wall_s: float
     repeated: int = 0
     """The number of messages that ran more than once."""
+    notes: tuple[str, ...] = ()
+    """Facts that limit what the verdict proves. They do not affect it."""
 
     @property
     def total_failure(self) -> str:
@@ -129,6 +131,7 @@ def run_real(
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
         repeated=repeated,
+        notes=tuple(notes_of(checks)),
         wall_s=time.perf_counter() - begin,
     )
 

@@ -88,3 +88,22 @@ def test_failed_assertion_in_a_custom_check_breaks_the_run(tmp_path: Path) -> No
     [custom] = [check for check in run(load(file), 7).checks if check.check == "custom"]
     assert custom.verdict is Verdict.BROKEN
     assert custom.why == f"all_came: AssertionError: one is missing ({tmp_path / 'checks.py'}:2)"
+
+
+@pytest.mark.parametrize(
+    ("returned", "verdict", "note"),
+    [
+        ("False", Verdict.HOLDS, "returned False, which counts as a pass"),
+        ("__import__('numpy').False_", Verdict.HOLDS, "returned False, which counts as a pass"),
+        ("True", Verdict.BROKEN, "returned True, which counts as a problem"),
+        ("[] and 'lost'", Verdict.HOLDS, ""),
+        ("[1] and 'lost'", Verdict.BROKEN, ""),
+    ],
+)
+def test_check_that_returns_a_bool_keeps_its_verdict_and_gets_a_note(returned, verdict, note, tmp_path):
+    check = f"def all_came(history):\n    return {returned}\n"
+    for name, text in {"prices.py": SERVERS, "checks.py": check, "prices.yaml": SCENARIO}.items():
+        (tmp_path / name).write_text(text)
+    result = run(load(tmp_path / "prices.yaml"), 7)
+    assert result.verdict is verdict
+    assert [note in text and "must assert" in text for text in result.notes] == [True] * bool(note)

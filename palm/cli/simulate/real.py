@@ -82,7 +82,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     results.
     """
     from palm.cli.simulate.sweep import worst_exit_code
-    from palm.cli.simulate.verdict import print_warning
+    from palm.cli.simulate.verdict import print_notes, print_warning
     from palm.scenario.run.simulation import run
     from palm.testbed.compare import checks_side_by_side, measurements
     from palm.testbed.run import run_real
@@ -102,6 +102,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     for world, warning in (("in the simulator", sim.total_failure), ("on real processes", real.total_failure)):
         if warning:
             print_warning(f"{world}, {warning}")
+    print_notes(_notes_of_both(sim, real))
     if real.unsupported:
         _show_omissions(real)
         return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
@@ -123,12 +124,18 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
 
 
+def _notes_of_both(sim: Result, real: RealResult) -> list[str]:
+    notes = [note if note in real.notes else f"in the simulator, {note}" for note in sim.notes]
+    return notes + [f"on real processes, {note}" for note in real.notes if note not in sim.notes]
+
+
 def _show(result: RealResult, path: str, scale: float) -> None:
-    from palm.cli.simulate.verdict import print_checks, print_warning
+    from palm.cli.simulate.verdict import print_checks, print_notes, print_warning
 
     print_text(f"palm simulate {path} --seed {result.seed} --world real{_scale_option(scale)}")
     print_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)
     print_warning(result.total_failure)
+    print_notes(result.notes)
     _show_omissions(result)
     if result.unsupported:
         return
@@ -166,6 +173,7 @@ def _as_json(result: RealResult) -> dict[str, Any]:
         "wall_s": round(result.wall_s, 3),
         "ledger": result.ledger._asdict(),
         "repeated": result.repeated,
+        **({"notes": list(result.notes)} if result.notes else {}),
     }
 
 
@@ -179,6 +187,7 @@ def _comparison_as_json(
             "checks": {check: sim_check.verdict.value for check, sim_check, _ in checks},
             "verdicts": [sim_check.verdict.value for _, sim_check, _ in checks],
             "repeated": sim.repeated,
+            **({"notes": list(sim.notes)} if sim.notes else {}),
         },
         "figures": [
             {"what": pair.name, "unit": pair.unit, "sim": pair.sim, "real": pair.real, "off": pair.relative_error}

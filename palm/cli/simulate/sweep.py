@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Iterator, Sequence
 
 from palm.cli.output import print_text
 from palm.cli.simulate.shrink import save_random_faults, shrink_failure, shrink_simulator_error
-from palm.cli.simulate.verdict import as_json, print_result, print_warning
+from palm.cli.simulate.verdict import as_json, print_notes, print_result, print_warning
 from palm.lab.sweep import SweepOutcome, SweepTask, sweep
 from palm.scenario.checks.coverage import Coverage
 from palm.sim.repeats import describe_repeats
@@ -41,6 +41,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
     coverage, simulated_s, started_at = Coverage(), 0.0, time.monotonic()
     repeated = 0
     warnings: dict[str, str] = {}
+    notes: dict[str, list[str]] = {}
     runs = sweep(tasks, jobs)
     for outcome in _with_progress(runs, len(tasks), count, quiet=json_output):
         count[outcome.exit_code] += 1
@@ -50,6 +51,10 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
             coverage.add(outcome.task.path, outcome.combinations)
             if warning := outcome.result.total_failure or outcome.result.private_variables:
                 warnings.setdefault(outcome.task.path, f"with seed {outcome.task.seed}, {warning}")
+            # A failed run prints its own notes. Those of other seeds mostly differ in their numbers, so keep the first.
+            if outcome.result.notes and not outcome.exit_code:
+                prefix = f"{outcome.task.path}: with seed {outcome.task.seed}"
+                notes.setdefault(outcome.task.path, [f"{prefix}, {note}" for note in outcome.result.notes])
         if json_output:
             print(json.dumps(_json_of(outcome)), flush=True)
         if outcome.exit_code:
@@ -62,6 +67,8 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
         _show(tasks, failures, to_shrink, count, coverage, repeated, simulated_s, time.monotonic() - started_at, jobs)
         for path, warning in warnings.items():
             print_warning(f"{path}: {warning}")
+        for notes_of_file in notes.values():
+            print_notes(notes_of_file)
     if to_shrink is not None and to_shrink.result is not None:
         shrink_failure(to_shrink.task.path, to_shrink.result, jobs=jobs, seconds=shrink_s, json_output=json_output)
     elif to_shrink is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, Sequence
+from typing import Any, Iterable, Sequence
 
 from palm.cli.output import print_text
 from palm.core.text.printable import printable_lines
@@ -29,6 +29,7 @@ def as_json(result: Result) -> dict[str, Any]:
         "waits": list(result.unfinished),
         "repeated": result.repeated,
         **({"warning": result.private_variables} if result.private_variables else {}),
+        **({"notes": list(result.notes)} if result.notes else {}),
     }
 
 
@@ -38,6 +39,7 @@ def print_result(result: Result, path: str) -> None:
     print_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
     print_warning(result.total_failure)
     print_warning(result.private_variables)
+    print_notes(result.notes)
     if result.random_faults:
         print_text("\n  ".join(["generated faults", *result.random_faults]))
     for line in result.unfinished:
@@ -64,6 +66,11 @@ def print_warning(text: str) -> None:
     """Print a warning about a run, unless `text` is empty."""
     if text:
         print(f"{_colored('WARNING', 'broken')} {printable_lines(text)}")
+
+
+def print_notes(notes: Iterable[str]) -> None:
+    for note in notes:
+        print_text(f"note    {note}")
 
 
 def _colored(text: str, verdict: str) -> str:

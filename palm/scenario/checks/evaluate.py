@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from dataclasses import fields, replace
 from typing import Any, Callable, Iterable, Mapping, Sequence
@@ -191,6 +192,10 @@ def worst_verdict(results: Iterable[CheckResult]) -> Verdict:
     return max((result.verdict for result in results), key=lambda verdict: verdict.severity, default=Verdict.HOLDS)
 
 
+def notes_of(results: Iterable[CheckResult]) -> list[str]:
+    return [result.note for result in results if result.note]
+
+
 def run_check(
     check: Check,
     history: History,
@@ -260,4 +265,17 @@ def _run_custom_check(function: CodeRef, history: History, load: Load) -> CheckR
         if history.refused:  # the check may need the same undeclared service
             reason += f"; earlier in the run: {history.refused[0]}"
         raise HarnessError(reason) from error
-    return broken(f"{function.class_name}: {problem}") if problem else holds(f"{function.class_name}: passed")
+    name = function.class_name
+    result = broken(f"{name}: {problem}") if problem else holds(f"{name}: passed")
+    if not _is_boolean(problem):
+        return result
+    note = (
+        f"check {name} returned {problem}, which counts as {'a problem' if problem else 'a pass'}: "
+        "a check must assert its condition, or return a description of the problem"
+    )
+    return replace(result, note=note)
+
+
+def _is_boolean(value: object) -> bool:
+    numpy = sys.modules.get("numpy")
+    return isinstance(value, bool) or (numpy is not None and isinstance(value, numpy.bool_))
