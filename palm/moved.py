@@ -123,6 +123,7 @@ RENAMED = {
     "palm.testing.checker.connections": "palm.testing.project.setup_function",
     "palm.testing.checker.django_project": "palm.testing.project.django_project",
     "palm.testing.checker.guard": "palm.testing.project.guard",
+    "palm.testing.checker.oracle": "palm.testing.server_check.judge",
     "palm.testing.checker.run_files": "palm.testing.project.run_files",
     "palm.testing.checking.audit_events": "palm.testing.project.audit_events",
     "palm.testing.empty_directory": "palm.testing.project.empty_directory",

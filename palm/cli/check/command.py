@@ -77,7 +77,7 @@ def _check(args: argparse.Namespace) -> int:
     from palm.cli.check import report as check_report
     from palm.cli.check.loading import load_subject
     from palm.testing.project.guard import Guard
-    from palm.testing.server_check.checker import Checker, Report
+    from palm.testing.server_check.checker import Checker, ServerReport
     from palm.testing.server_check.saved.choice import choose_calls
     from palm.testing.server_check.saved.records import read_records
     from palm.testing.server_check.trials import Trials
@@ -123,7 +123,7 @@ def _check(args: argparse.Namespace) -> int:
             budget_s = default_s if args.budget is None else args.budget
             trials = Trials(subject, guard, budget_s, args.max_runs, spent_s=process_time() - began_s)
             interruption.listen(trials.end_budget)
-            preview = check_report.Presentation(Report(), accepted_ids, args, folder, choice)
+            preview = check_report.Presentation(ServerReport(), accepted_ids, args, folder, choice)
             describe = check_report.title_of if previews_only_titles else preview.finding_as_text
             with _progress_bar(trials, terminal) as print_above_bar:
                 checker = Checker(trials, accepted_ids, only_required=args.only_required)

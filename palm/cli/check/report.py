@@ -17,7 +17,7 @@ from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.findings.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
 from palm.testing.server_check.calls import ONE_INSTANCE, Call
-from palm.testing.server_check.checker import Finding, Report
+from palm.testing.server_check.checker import ServerFinding, ServerReport
 from palm.testing.server_check.saved.choice import Choice
 
 MAX_SHOWN_NOTES = 6
@@ -48,7 +48,7 @@ class Presentation:
     """A report without the accepted questions. `args` are the options that the user gave in `folder`."""
 
     def __init__(
-        self, report: Report, accepted: Collection[str], args: Namespace, folder: Path, choice: Choice | None
+        self, report: ServerReport, accepted: Collection[str], args: Namespace, folder: Path, choice: Choice | None
     ) -> None:
         self._choice = choice
         self.questions = [finding for id, finding in sorted(report.questions.items()) if id not in accepted]
@@ -94,7 +94,7 @@ class Presentation:
         ending = "" if report.is_complete else " A larger budget would try more."
         return "\n".join([*lines, f"{counts}. Checked {len(report.checked)} of {total}.{ending}"])
 
-    def finding_as_text(self, finding: Finding, *, shows_steps: bool = False) -> str:
+    def finding_as_text(self, finding: ServerFinding, *, shows_steps: bool = False) -> str:
         return "\n".join([title_of(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""])
 
     def as_json(self) -> dict[str, Any]:
@@ -202,11 +202,11 @@ class Presentation:
         arguments += call_arguments("--call", calls)
         return shlex.join(["palm", "check", *self._arguments, *arguments])
 
-    def _named(self) -> Iterator[tuple[str, Finding]]:
+    def _named(self) -> Iterator[tuple[str, ServerFinding]]:
         for number, finding in enumerate(self._findings, 1):
             yield re.sub(r"\W+", "_", f"{number} {title_of(finding).partition(': ')[2]}"), finding
 
-    def _describe(self, finding: Finding, shows_steps: bool) -> list[str]:
+    def _describe(self, finding: ServerFinding, shows_steps: bool) -> list[str]:
         if shows_steps:
             explanation = finding.explanation.as_text().splitlines()
         else:
@@ -214,7 +214,7 @@ class Presentation:
         lines = [*_calls(finding), *_difference(finding), *explanation, f"replay: {self._replay_command(finding)}"]
         return [*lines, advise_accepting("--accept", finding.id, is_error=finding.verdict.is_error)]
 
-    def _as_json(self, finding: Finding) -> dict[str, Any]:
+    def _as_json(self, finding: ServerFinding) -> dict[str, Any]:
         verdict, involved = finding.verdict, finding.explanation.involved or finding.verdict.trial.executions
         groups = finding.workload.before, finding.workload.calls
         before, calls = (list(map(_call_as_json, group)) for group in groups)
@@ -234,14 +234,14 @@ class Presentation:
             "replay": self._replay_command(finding),
         }
 
-    def _replay_arguments(self, finding: Finding) -> list[str]:
+    def _replay_arguments(self, finding: ServerFinding) -> list[str]:
         arguments = list(self._arguments)
         for option, calls in (("--before", finding.workload.before), ("--call", finding.workload.calls)):
             arguments += call_arguments(option, calls)
         token = ONE_INSTANCE * finding.workload.shares_instance + str(finding.plan)
         return [*arguments, "--replay", token, *([] if finding.verdict.is_error else ["--strict"])]
 
-    def _replay_command(self, finding: Finding) -> str:
+    def _replay_command(self, finding: ServerFinding) -> str:
         return shlex.join(["palm", "check", *self._replay_arguments(finding)])
 
 
@@ -254,18 +254,18 @@ def _line_as_json(line: SourceLine) -> dict[str, Any]:
     return {"file": line.file, "line": line.line, "code": line.text}
 
 
-def title_of(finding: Finding) -> str:
+def title_of(finding: ServerFinding) -> str:
     if not finding.verdict.is_error:
         return f"question: {finding.verdict.kind} in {finding.id.replace(':', ', on ', 1)}"
     return f"error: {finding.verdict.kind} in {' and '.join(finding.workload.functions)}"
 
 
-def _calls(finding: Finding) -> list[str]:
+def _calls(finding: ServerFinding) -> list[str]:
     before, calls, shares_instance = finding.workload
     label = "call" if len(calls) == 1 else "concurrent call" + " on one instance" * shares_instance
     return [*(f"before: {call}" for call in before), *(f"{label}: {call}" for call in calls)]
 
 
-def _difference(finding: Finding) -> list[str]:
+def _difference(finding: ServerFinding) -> list[str]:
     verdict = finding.verdict
     return [verdict.detail] * bool(verdict.detail) + describe_difference(verdict.difference)

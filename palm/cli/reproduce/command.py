@@ -22,7 +22,7 @@ from palm.messaging.dead_letters.file_store import DeadLetterStore, default_fold
 from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from palm.tasks.requests import check_id
 from palm.tasks.table import TaskTable, is_missing
-from palm.testing.reproduction.child_process import Outcome, run_isolated
+from palm.testing.reproduction.child_process import ChildOutcome, run_isolated
 from palm.testing.reproduction.incidents import Incident, incident_of_letter, incident_of_task
 from palm.testing.reproduction.values import CRASH, Failure, Message, Project
 from palm.testing.reproduction.verdicts import difference
@@ -99,7 +99,7 @@ def _read_incident(args: argparse.Namespace) -> Incident:
         return incident_of_letter(*JournalDeadLetterStore(journal, default_folder(), args.namespace).get([args.letter]))
 
 
-def _print_verdict(original: Failure, outcome: Outcome) -> int:
+def _print_verdict(original: Failure, outcome: ChildOutcome) -> int:
     """Print the traceback and the verdict, and return the exit code."""
     found = outcome.failure
     if found is not None and found.traceback:

@@ -11,7 +11,7 @@ from typing import Any, overload
 
 from palm.errors import BadRequest, did_you_mean
 from palm.testing.explorer import examples
-from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, Failure, Options
+from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, FailedRun, Options
 from palm.testing.explorer.session import Session, WeakTestWarning
 from palm.testing.injection.plan import FAULTS, Plan
 from palm.testing.injection.runner import Runner
@@ -224,7 +224,7 @@ def _explore(runner: Runner, options: Options, session: Session, arguments: Mapp
         session.on_passed()
 
 
-def _failure_note(failure: Failure, session: Session) -> str:
+def _failure_note(failure: FailedRun, session: Session) -> str:
     plan = failure.plan
     lines = [""] if plan.points else ["", f"explore injected no fault in this run (seed {plan.seed})."]
     lines += [failure.explanation.as_text(), ""]

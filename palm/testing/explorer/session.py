@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
 from palm.sim.timeline.model import Step
-from palm.testing.explorer.exploration import Exploration, Failure, Options
+from palm.testing.explorer.exploration import Exploration, FailedRun, Options
 from palm.testing.injection.plan import Plan
 from palm.testing.isolation.module_state import ModuleState
 from palm.testing.simulate import Simulation
@@ -28,7 +28,7 @@ class Session:
         self.replay = os.environ.get("PALM_REPLAY", "")
         self.exploration: Exploration | None = None
         self.modules: ModuleState | None = None
-        self.failure: Failure | None = None
+        self.failure: FailedRun | None = None
         self.replay_token = ""
         self.failed_examples: dict[Hashable, Plan] = {}
         """The seed and faults that made each Hypothesis example fail. Failures are remembered because Hypothesis reruns

@@ -26,7 +26,7 @@ MAX_CPU_S = 60
 _PRODUCTION_VARIABLES = "PALM_JOURNAL", "PALM_ETCD", "PALM_ETCD_PASSWORD", "PALM_DLQ"
 
 
-class Outcome(NamedTuple):
+class ChildOutcome(NamedTuple):
     """The error of a run, if any, the data that it has read, and the operations that were refused."""
 
     failure: Failure | None
@@ -91,7 +91,7 @@ def reproduce(
         raise AssertionError(f"{failure}\n{failure.traceback}")
 
 
-def run_isolated(project: Project, message: Message, *, debugs: bool = False, is_quiet: bool = False) -> Outcome:
+def run_isolated(project: Project, message: Message, *, debugs: bool = False, is_quiet: bool = False) -> ChildOutcome:
     """Run the message, and print its steps. Raises BadRequest if the run shows nothing about the function."""
     if find_spec("hypothesis") is None:
         raise BadRequest("a reproduction needs Hypothesis: install PALM with its extra `testing`")
@@ -116,7 +116,7 @@ def run_isolated(project: Project, message: Message, *, debugs: bool = False, is
         return _outcome_of(reported, child.returncode, stack.read_text(errors="replace"))
 
 
-def _outcome_of(events: list[Event], exit_code: int, stack: str) -> Outcome:
+def _outcome_of(events: list[Event], exit_code: int, stack: str) -> ChildOutcome:
     def texts(kind: str) -> list[str]:
         return [event.text for event in events if event.kind == kind]
 
@@ -129,7 +129,7 @@ def _outcome_of(events: list[Event], exit_code: int, stack: str) -> Outcome:
     refusals = sorted(set(texts("refused")))
     if refusals and failure is None:
         raise BadRequest(f"no verdict, because the code continued after an error of the simulator: {refusals[0]}")
-    return Outcome(failure, sorted(set(texts("read"))), refusals, skipped_reduction=bool(texts("reduction")))
+    return ChildOutcome(failure, sorted(set(texts("read"))), refusals, skipped_reduction=bool(texts("reduction")))
 
 
 def _failure_of_process(started: list[str], exit_code: int, stack: str) -> Failure:

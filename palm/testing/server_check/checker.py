@@ -26,7 +26,7 @@ from palm.testing.server_check.arguments import blank_call
 from palm.testing.server_check.calls import Call, Workload
 from palm.testing.server_check.estimate import Estimate
 from palm.testing.server_check.evidence import is_about_data
-from palm.testing.server_check.oracle import STALE, Oracle, Uncheckable, Verdict, has_fault
+from palm.testing.server_check.judge import STALE, Uncheckable, WorkloadJudge, WorkloadVerdict, has_fault
 from palm.testing.server_check.overlaps import describe_overlaps
 from palm.testing.server_check.preambles import preamble_steps
 from palm.testing.server_check.repeats import Repeats
@@ -53,10 +53,10 @@ RESERVED_RUNS = 12
 _OUT_OF_BUDGET = "the budget ended first"
 
 
-class Finding(NamedTuple):
+class ServerFinding(NamedTuple):
     """An error or a question. `id` names a question by its function and target, and an error by its symptom."""
 
-    verdict: Verdict
+    verdict: WorkloadVerdict
     workload: Workload
     plan: Plan
     explanation: Explanation
@@ -64,7 +64,7 @@ class Finding(NamedTuple):
 
 
 @dataclass(slots=True)
-class Report:
+class ServerReport:
     """The result of a check.
 
     Attributes:
@@ -81,8 +81,8 @@ class Report:
         refusing_functions: The functions whose saved calls have all failed.
     """
 
-    errors: list[Finding] = field(default_factory=list)
-    questions: dict[str, Finding] = field(default_factory=dict)
+    errors: list[ServerFinding] = field(default_factory=list)
+    questions: dict[str, ServerFinding] = field(default_factory=dict)
     accepted_errors: set[str] = field(default_factory=set)
     checked: list[str] = field(default_factory=list)
     not_checked: dict[str, str] = field(default_factory=dict)
@@ -118,13 +118,13 @@ class Checker:
 
     def __init__(self, trials: Trials, accepted: Collection[str] = (), *, only_required: bool = False) -> None:
         self._trials, self._accepted, self._only_required = trials, accepted, only_required
-        self.on_error: Callable[[Finding], object] = lambda error: None
+        self.on_error: Callable[[ServerFinding], object] = lambda error: None
         """Called with each error of the report, as soon as it is confirmed."""
-        self._found = Report()
+        self._found = ServerReport()
         self._prober: Prober | None = None
         """None during a replay."""
-        self._oracles: dict[Workload, Oracle] = {}
-        self._failed: list[Finding] = []
+        self._judges: dict[Workload, WorkloadJudge] = {}
+        self._failed: list[ServerFinding] = []
         self._queue: list[_Turn] = []
         self._planned: set[tuple[Workload, bool]] = set()
         gc.set_threshold(*GC_THRESHOLDS)
@@ -135,7 +135,7 @@ class Checker:
         examples: Sequence[Call],
         saved: Sequence[SavedCall] = (),
         only: Collection[str] = (),
-    ) -> Report:
+    ) -> ServerReport:
         """Check the functions in `only`, or else all, with the example or generated calls, and with the saved calls."""
         trials, probing_runs = self._trials, 0
         self._prober = prober = Prober(trials, Catalog(trials.subject, examples, only), tuple(before), saved)
@@ -156,7 +156,7 @@ class Checker:
         report.not_checked |= dict.fromkeys(report.skipped, LIVE_REASON)
         return report
 
-    def replay(self, workload: Workload, plan: Plan) -> Report:
+    def replay(self, workload: Workload, plan: Plan) -> ServerReport:
         """Repeat one run. If it passes, explore its workload, because a change may only have moved the bug."""
         with suppress(OutOfBudget):
             try:
@@ -170,7 +170,7 @@ class Checker:
             self._found.is_complete = True
         return self.report(workload.functions)
 
-    def report(self, functions: Iterable[str]) -> Report:
+    def report(self, functions: Iterable[str]) -> ServerReport:
         """Return the findings so far, and what the runs so far show about the functions."""
         report = replace(self._found, checked=[], not_checked={}, examples={}, unreached={}, runs=self._trials.runs)
         failing = {function for error in report.errors for function in error.workload.functions}
@@ -215,12 +215,12 @@ class Checker:
     def _problem_of(self, function: str) -> str:
         """Return why a function is not checked, or else ""."""
         prober = self._prober
-        oracles = [oracle for workload, oracle in self._oracles.items() if function in workload.functions]
-        if gaps := [*self._trials.evidence[function].gaps, *(oracle.doubt for oracle in oracles if oracle.doubt)]:
+        judges = [judge for workload, judge in self._judges.items() if function in workload.functions]
+        if gaps := [*self._trials.evidence[function].gaps, *(judge.doubt for judge in judges if judge.doubt)]:
             return gaps[0]
         if prober is None:
             is_finished = self._found.is_complete
-            answers = [answer for oracle in oracles for answer in oracle.serial_answers]
+            answers = [answer for judge in judges for answer in judge.serial_answers]
             own_answers = [answer for answer in answers if answer.call.function == function]
             if own_answers and all(answer.error for answer in own_answers):
                 return own_answers[0].as_reason
@@ -237,7 +237,7 @@ class Checker:
             )
         return self._unreached(function) if is_finished else _OUT_OF_BUDGET
 
-    def _add_advice(self, report: Report, function: str, problem: str) -> None:
+    def _add_advice(self, report: ServerReport, function: str, problem: str) -> None:
         """Add the lines that no call has reached, and a call to complete if other arguments could help."""
         prober = self._prober
         if problem.startswith("no call reached"):
@@ -300,7 +300,7 @@ class Checker:
         # An exception, such as a duplicate key, says nothing about other keys, states and timings.
         return any(not has_fault(error.plan) and not error.verdict.exception for error in errors)
 
-    def _errors_within(self, workload: Workload) -> list[Finding]:
+    def _errors_within(self, workload: Workload) -> list[ServerFinding]:
         """Return the errors so far that need no other functions, and no more calls, than a workload has."""
         functions, size = set(workload.functions), len(workload.calls)
         small_enough = (error for error in self._failed if len(error.workload.calls) <= size)
@@ -336,27 +336,27 @@ class Checker:
             self._check_run(item.workload, Plan(1))  # with random latencies
 
     def _check_run(self, workload: Workload, plan: Plan) -> Trial:
-        if workload not in self._oracles:
-            self._oracles[workload] = Oracle(self._trials, workload, self._accepted)
+        if workload not in self._judges:
+            self._judges[workload] = WorkloadJudge(self._trials, workload, self._accepted)
         # Some code runs only in a race or after a fault.
         is_traced = any(map(self._unreached, workload.functions))
         known = {error.verdict.exception for error in self._errors_within(workload) if not has_fault(error.plan)}
-        trial, verdict = self._oracles[workload].check(plan, is_traced=is_traced, known_exceptions=known - {""})
+        trial, verdict = self._judges[workload].check(plan, is_traced=is_traced, known_exceptions=known - {""})
         if verdict is not None and verdict.id in self._accepted:
             self._found.accepted_errors.add(verdict.id)
         elif verdict is not None:
             self._record(verdict, workload, plan)
         return trial
 
-    def _record(self, verdict: Verdict, workload: Workload, plan: Plan) -> None:
-        run, reference = verdict.trial.run, self._oracles[workload].reference
+    def _record(self, verdict: WorkloadVerdict, workload: Workload, plan: Plan) -> None:
+        run, reference = verdict.trial.run, self._judges[workload].reference
         describe_faults(run.injected, reference)
         explanation = explain(run.timeline, reference, is_only_delayed=plan.is_only_delayed)
         if verdict.is_error and explanation.race is None and len(workload.calls) > 1:
             explanation.summary.extend(islice(describe_overlaps(verdict.trial.executions), 1))
         if verdict.is_error:
             errors = self._found.errors
-            self._failed.append(finding := Finding(verdict, workload, plan, explanation, verdict.id))
+            self._failed.append(finding := ServerFinding(verdict, workload, plan, explanation, verdict.id))
             reported = [(error.verdict.kind, error.workload.functions) for error in errors]
             if (verdict.kind, workload.functions) not in reported:
                 errors.append(finding)
@@ -366,7 +366,7 @@ class Checker:
             for target in targets or ["connection" if verdict.kind == STALE else RESULT]:
                 id = f"{self._trials.subject.name}.{workload.calls[0].function}:{target}"
                 on_target = verdict._replace(difference=verdict.difference.on(target))
-                self._found.questions.setdefault(id, Finding(on_target, workload, plan, explanation, id))
+                self._found.questions.setdefault(id, ServerFinding(on_target, workload, plan, explanation, id))
 
 
 def _is_required(item: Ranked, candidate: Candidate, baseline: Run) -> bool:

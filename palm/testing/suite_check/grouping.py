@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from palm.testing.suite_check.results import Finding, Result
+from palm.testing.suite_check.results import Result, SuiteFinding
 
-Occurrence = tuple[Finding, Result]
+Occurrence = tuple[SuiteFinding, Result]
 
 
-def group_replay(findings: Iterable[Finding], *, is_pair: bool) -> list[list[Finding]]:
+def group_replay(findings: Iterable[SuiteFinding], *, is_pair: bool) -> list[list[SuiteFinding]]:
     """Group the findings of one replay. The first of each group stands for the others, which need no accepting."""
     ranked = sorted(findings, key=lambda finding: (finding.rank, not finding.racing_lines))
     if is_pair and ranked:
         return [ranked]  # either request may be held, and each way names other lines for the same missing lock
-    groups: list[list[Finding]] = []
+    groups: list[list[SuiteFinding]] = []
     for finding in ranked:
         if group := next((group for group in groups if _stands_for(group[0], finding)), None):
             group.append(finding)
@@ -41,7 +41,7 @@ def group_by_race(occurrences: Iterable[Occurrence]) -> list[list[Occurrence]]:
     return groups
 
 
-def _stands_for(first: Finding, other: Finding) -> bool:
+def _stands_for(first: SuiteFinding, other: SuiteFinding) -> bool:
     # One stale read usually leads to several writes, and one write may rest on several reads.
     has_own_lines = bool(other.racing_lines) and set(first.racing_lines).isdisjoint(other.racing_lines)
     return first.kind == other.kind and not has_own_lines

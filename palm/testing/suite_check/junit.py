@@ -7,12 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 from xml.etree import ElementTree
 
-from palm.testing.suite_check.report import Report
+from palm.testing.suite_check.report import SuiteReport
 
 _ILLEGAL_IN_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 
-def add_findings(file: Path, report: Report, command_for: Callable[[str], str]) -> None:
+def add_findings(file: Path, report: SuiteReport, command_for: Callable[[str], str]) -> None:
     """Add a failed test case for each error, and a skipped one for each question. The tests' own results stay."""
     tree = ElementTree.parse(file)
     suite = next(tree.iter("testsuite"))

@@ -17,7 +17,7 @@ from palm.errors import BadRequest
 from palm.testing.suite_check import junit
 from palm.testing.suite_check.commands import SETTINGS_VARIABLE, kept_options, was_run_as_module
 from palm.testing.suite_check.ledger import Ledger
-from palm.testing.suite_check.report import Report
+from palm.testing.suite_check.report import SuiteReport
 from palm.testing.suite_check.reporter import Reporter
 from palm.testing.suite_check.reruns.planner import Planner
 from palm.testing.suite_check.reruns.under_pytest import PytestReruns
@@ -34,7 +34,7 @@ class PytestCheck:
     def __init__(self, *, checks_all: bool = False) -> None:
         self._checks_all = checks_all
         self._scheduler = Scheduler(checks_all=checks_all)
-        self._report: Report | None = None
+        self._report: SuiteReport | None = None
         self._settings_module = os.environ.get(SETTINGS_VARIABLE)  # before a plugin or a conftest sets it
 
     def pytest_configure(self, config: pytest.Config) -> None:

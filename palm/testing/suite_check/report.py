@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from palm.testing.findings.finding_text import advise_accepting, counted, describe_counts, wrapped
 from palm.testing.suite_check.grouping import Occurrence, group_by_race, group_replay
-from palm.testing.suite_check.results import Finding, Result
+from palm.testing.suite_check.results import Result, SuiteFinding
 
 MAX_LISTED_ENDPOINTS = 10
 
@@ -26,11 +26,11 @@ _ONLY_REQUESTS = "note: --palm-check-all also checks whether tasks and servers' 
 _ONLY_COPIES = "note: a message is raced only with its own copy. To race two different messages, use @explore."
 
 
-def headline(finding: Finding, result: Result) -> str:
+def headline(finding: SuiteFinding, result: Result) -> str:
     return f"{'error' if finding.is_error else 'question'}: {finding.kind} in {' and '.join(result.endpoints)}"
 
 
-class Report:
+class SuiteReport:
     """The report of a whole test run.
 
     Attributes:
@@ -162,7 +162,7 @@ def _with_distinct_names(results: Sequence[Result]) -> list[Result]:
     ]
 
 
-def _distinct_findings(result: Result) -> list[Finding]:
+def _distinct_findings(result: Result) -> list[SuiteFinding]:
     """Leave out the findings that are probably another view of one that stays."""
     return [group[0] for group in group_replay(result.findings, is_pair=len(result.endpoints) == 2)]
 

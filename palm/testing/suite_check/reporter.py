@@ -13,7 +13,7 @@ from palm.errors import BadRequest
 from palm.testing.findings import accepted
 from palm.testing.findings.finding_text import counted
 from palm.testing.suite_check.ledger import Ledger
-from palm.testing.suite_check.report import Report, headline
+from palm.testing.suite_check.report import SuiteReport, headline
 from palm.testing.suite_check.results import Result
 
 PROGRESS_CPU_S = 5
@@ -46,7 +46,7 @@ class Reporter:
             self._next_progress_cpu_s = cpu_s + PROGRESS_CPU_S
             yield f"palm-check: {counted(len(times_s), 'replay')} so far, in {cpu_s:.1f} s of CPU time"
 
-    def finish(self, ledger: Ledger) -> Report:
+    def finish(self, ledger: Ledger) -> SuiteReport:
         self._results = ledger.results()
         notes = self._accept_all() if self._accepts_all else []
         report = self._report()
@@ -67,5 +67,5 @@ class Reporter:
         self._accepted += ids
         return [f"accepted in {self._file.name}: {id}" for id in ids]
 
-    def _report(self) -> Report:
-        return Report(self._results, self._accepted, checks_all=self._checks_all)
+    def _report(self) -> SuiteReport:
+        return SuiteReport(self._results, self._accepted, checks_all=self._checks_all)

@@ -25,7 +25,7 @@ class RolledBack(NotChecked):
     """A request needs no check, because none of its writes is kept."""
 
 
-class Finding(Struct):
+class SuiteFinding(Struct):
     """An error or a question.
 
     Attributes:
@@ -67,7 +67,7 @@ class Finding(Struct):
 class Checked(NamedTuple):
     """The result of a child. `gaps` describes the runs that a limit has left out."""
 
-    findings: list[Finding]
+    findings: list[SuiteFinding]
     gaps: list[str]
 
 
@@ -98,7 +98,7 @@ class Result(Struct):
     has_written: bool = True
     reason: str = ""
     gaps: list[str] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[SuiteFinding] = field(default_factory=list)
     cpu_s: float = 0.0
     is_function: bool = False
     is_only_overlapped: bool = False

@@ -8,7 +8,7 @@ import pytest
 from palm.cli.check.only_option import recover_target
 from palm.cli.check.report import Presentation
 from palm.cli.main import make_parser
-from palm.testing.server_check.checker import Report
+from palm.testing.server_check.checker import ServerReport
 
 SERVER = """
 import palm
@@ -110,7 +110,7 @@ def test_abbreviation_of_only_required_keeps_its_meaning(flag, line):
     ("needed_s", "functions", "is_advised"), [(601, "ab", True), (600, "ab", False), (601, "a", False)]
 )
 def test_only_is_advised_if_several_functions_need_over_ten_minutes(needed_s, functions, is_advised):
-    report = Report(
+    report = ServerReport(
         not_checked=dict.fromkeys(functions, "the budget ended first"), runs_left=9, budget_needed_s=needed_s
     )
     text = Presentation(report, [], parse("hall.py"), Path(), None).as_text(shows_steps=False)

@@ -8,8 +8,8 @@ from xml.etree import ElementTree
 import pytest
 
 from palm.testing.suite_check import junit
-from palm.testing.suite_check.report import Report
-from palm.testing.suite_check.results import Finding, Result
+from palm.testing.suite_check.report import SuiteReport
+from palm.testing.suite_check.results import Result, SuiteFinding
 from tests.testing.suite_check.projects import SHOP, SHOP_TESTS, check
 
 LOCKED_OUT = """
@@ -26,12 +26,12 @@ def {name}():
 def junit_suite(folder, results):
     file = folder / "junit.xml"
     file.write_text('<testsuites><testsuite tests="3" failures="0" skipped="0"/></testsuites>')
-    junit.add_findings(file, Report(results, []), str)
+    junit.add_findings(file, SuiteReport(results, []), str)
     return ElementTree.parse(file).find("testsuite")
 
 
 def test_question_is_a_skipped_case_whose_text_stays_text(tmp_path):
-    finding = Finding("shop.take", "lost write", False, 0, ["<b>&\x00\x1b"], [])
+    finding = SuiteFinding("shop.take", "lost write", False, 0, ["<b>&\x00\x1b"], [])
 
     suite = junit_suite(tmp_path, [Result("test_take", ["POST /<item>"], findings=[finding])])
 

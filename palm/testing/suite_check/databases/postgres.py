@@ -23,8 +23,8 @@ from palm.testing.suite_check.databases.rows import (
     KEY_GAP,
     MAX_DATABASE_BYTES,
     TOO_LARGE,
-    Changes,
     Row,
+    RowChanges,
     Table,
     bare_name,
     subtract,
@@ -158,13 +158,13 @@ class PostgresCopy:
     def rows(self) -> Iterator[Row]:
         return (json.loads(row) for rows in self._rows.values() for row in rows)
 
-    def changes(self) -> dict[str, Changes]:
+    def changes(self) -> dict[str, RowChanges]:
         changes = {}
         for name, rows in self._read().items():
             differences = subtract(rows, self._rows[name]), subtract(self._rows[name], rows)
             added, removed = (list(map(json.loads, of)) for of in differences)
             if added or removed:
-                changes[name] = Changes(added, removed)
+                changes[name] = RowChanges(added, removed)
         return changes
 
     def _create_schema(self) -> None:

@@ -40,7 +40,7 @@ class Table(NamedTuple):
     references: dict[str, str]
 
 
-class Changes(NamedTuple):
+class RowChanges(NamedTuple):
     """The rows that one table has gained and lost. A row that was updated is in both lists."""
 
     added: list[Row]
@@ -70,7 +70,7 @@ class DatabaseCopy(Protocol):
     def rows(self) -> Iterator[Row]:
         """Yield the rows of all tables, as they were when the copy was taken."""
 
-    def changes(self) -> dict[str, Changes]:
+    def changes(self) -> dict[str, RowChanges]:
         """Return the committed changes since `restore`, for the tables that have any."""
 
 
@@ -84,7 +84,7 @@ def subtract(rows: list[Any], others: list[Any]) -> Iterator[Any]:
     return (Counter(rows) - Counter(others)).elements()
 
 
-def facts_of(tables: Mapping[str, Table], changes: Mapping[str, Changes]) -> list[Fact]:
+def facts_of(tables: Mapping[str, Table], changes: Mapping[str, RowChanges]) -> list[Fact]:
     """Return a fact for each row that is new, changed or deleted."""
     new_keys = {
         name: _generated_keys(tables[name], change) for name, change in changes.items() if len(tables[name].key) == 1
@@ -111,7 +111,7 @@ def _key_of(table: Table, row: Row) -> tuple[str, ...]:
     return tuple(repr(row[column]) for column in table.key)
 
 
-def _generated_keys(table: Table, change: Changes) -> set[int]:
+def _generated_keys(table: Table, change: RowChanges) -> set[int]:
     [column] = table.key
     added, removed = ({row[column] for row in rows if type(row[column]) is int} for rows in change)
     return added - removed

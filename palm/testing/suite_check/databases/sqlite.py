@@ -21,8 +21,8 @@ from palm.testing.suite_check.databases.rows import (
     KEY_GAP,
     MAX_DATABASE_BYTES,
     TOO_LARGE,
-    Changes,
     Row,
+    RowChanges,
     Table,
     subtract,
 )
@@ -134,7 +134,7 @@ class SqliteCopy:
     def rows(self) -> Iterator[Row]:
         return (dict(zip(self._columns[name], row, strict=True)) for name, rows in self._rows.items() for row in rows)
 
-    def changes(self) -> dict[str, Changes]:
+    def changes(self) -> dict[str, RowChanges]:
         with closing(_connect(self.path)) as database:
             latest = self._read(database)
         changes = {}
@@ -144,7 +144,7 @@ class SqliteCopy:
                 added, removed = (
                     [dict(zip(self._columns[name], row, strict=True)) for row in of] for of in differences
                 )
-                changes[name] = Changes(added, removed)
+                changes[name] = RowChanges(added, removed)
         return changes
 
     def _add_table(self, database: sqlite3.Connection, name: str) -> None:

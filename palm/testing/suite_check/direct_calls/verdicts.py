@@ -19,25 +19,25 @@ from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.findings import findings_of
 from palm.testing.suite_check.replay.locks.table import ROW
 from palm.testing.suite_check.replay.redaction import Redaction
-from palm.testing.suite_check.replay.runs import Commits, Moment, Moments, Run, Runs
+from palm.testing.suite_check.replay.runs import Commits, Moment, Moments, ReplayRun, Runs
 from palm.testing.suite_check.replay.verdicts import (
     CONFIRMING_TWINS_LATE_S,
     ERRORS,
     FIRST_TWIN_LATE_S,
     MAX_KILLS,
-    Judge,
+    RequestJudge,
 )
 from palm.testing.suite_check.reruns.calls import has_skipped_write, writes_of
 from palm.testing.suite_check.reruns.comparison import lost_kinds
 from palm.testing.suite_check.reruns.findings import ADVICE, LOST, REPEATED
-from palm.testing.suite_check.results import Checked, Finding
+from palm.testing.suite_check.results import Checked, SuiteFinding
 from palm.testing.suite_check.sends.findings import EARLY_MESSAGE, SendRules
-from palm.testing.suite_check.sends.model import GUESSED, OUTGOING, Call, effective, lines_of
+from palm.testing.suite_check.sends.model import GUESSED, OUTGOING, OutgoingCall, effective, lines_of
 
 _NOT_REDELIVERED = "Its message is never delivered again, so this happens only if it is sent twice."
 
 
-def check_call(judge: Judge, runs: Runs, call: Request, *, is_redelivered: bool) -> Checked:
+def check_call(judge: RequestJudge, runs: Runs, call: Request, *, is_redelivered: bool) -> Checked:
     races = findings_of(
         [verdict for verdict in judge.overlap_verdicts() if verdict.difference.size], [call, call], runs
     )
@@ -73,7 +73,7 @@ def _check_kills(runs: Runs, request: Request) -> Checked:
     return Checked([finding for run in reached for finding in _judge(run, serial, masks, runs, request)], gaps)
 
 
-def _moments_to_kill(serial: Run) -> list[Moment]:
+def _moments_to_kill(serial: ReplayRun) -> list[Moment]:
     """Return the commits and sends. Those of an eager task are left out, because another worker would make them."""
     sends = [send for send in serial.sends if send.step.execution is serial.timeline.executions[0]]
     durable = {*filter(Commits().is_commit, serial.statements(0)), *(send.step for send in sends)}
@@ -83,7 +83,7 @@ def _moments_to_kill(serial: Run) -> list[Moment]:
     return sorted(own, key=lambda moment: moment.repetition)
 
 
-def _judge(run: Run, serial: Run, masks: Masks, runs: Runs, request: Request) -> Iterator[Finding]:
+def _judge(run: ReplayRun, serial: ReplayRun, masks: Masks, runs: Runs, request: Request) -> Iterator[SuiteFinding]:
     assert run.fault_step is not None, "the function was killed"
     left, once, twice = map(masks.apply, (_left_by_both(run), _left_by_first(serial), _left_by_both(serial)))
     if left.facts == once.facts:
@@ -99,22 +99,22 @@ def _judge(run: Run, serial: Run, masks: Masks, runs: Runs, request: Request) ->
     lines = wrapped([f"The process was killed after {_cite(run.fault_step)}. The message ran again, and {ending}."])
     lines += ["Compared with one run:", *describe_difference(gap)[1:], *wrapped([ADVICE[kind]])]
     redaction.apply_to(run.timeline)
-    yield Finding(request.endpoint, kind, is_error, 0 if is_error else len(ERRORS), lines, all_steps(run.timeline))
+    yield SuiteFinding(request.endpoint, kind, is_error, 0 if is_error else len(ERRORS), lines, all_steps(run.timeline))
 
 
-def _left_by_first(run: Run) -> list[Fact]:
+def _left_by_first(run: ReplayRun) -> list[Fact]:
     return [*run.first_facts, *_outside_effects(run, run.timeline.executions[:1])]
 
 
-def _left_by_both(run: Run) -> list[Fact]:
+def _left_by_both(run: ReplayRun) -> list[Fact]:
     return [*run.facts, *_outside_effects(run, run.timeline.executions)]
 
 
-def _outside_effects(run: Run, copies: Sequence[Execution]) -> list[Fact]:
+def _outside_effects(run: ReplayRun, copies: Sequence[Execution]) -> list[Fact]:
     """Return the sends, and the lines that changed a file or Redis. Those may only keep a log or a cache."""
     calls = [send.call for send in effective([send for send in run.sends if send.step.execution in copies])]
     writes = (step for copy in copies for step in writes_of(copy) if step.kind in ("file", "redis"))
-    calls += {Call(f"a {step.kind} write at {location(step.source)}", is_guess=True) for step in writes}
+    calls += {OutgoingCall(f"a {step.kind} write at {location(step.source)}", is_guess=True) for step in writes}
     return [call.as_fact() for call in calls]
 
 

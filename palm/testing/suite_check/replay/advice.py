@@ -21,7 +21,7 @@ from palm.testing.suite_check.replay import statements, verdicts
 from palm.testing.suite_check.replay.blame import is_on_one_table, parting_lines, row_locks
 from palm.testing.suite_check.replay.locks.table import ROW, Lock
 from palm.testing.suite_check.replay.statements import data_writes, is_insert, sql_of, tables_of, verb_of
-from palm.testing.suite_check.replay.verdicts import Verdict
+from palm.testing.suite_check.replay.verdicts import RequestVerdict
 
 
 class _Words(NamedTuple):
@@ -88,7 +88,7 @@ _AGGREGATE = re.compile(r"(?i)\b(count|sum|max)\(")
 _NUMBER = re.compile(r'"?-?\d+(\.\d+)?"?')
 
 
-def advice_for(verdict: Verdict, race: Race | None) -> str:
+def advice_for(verdict: RequestVerdict, race: Race | None) -> str:
     words = _words_for(verdict)
     if verdict.kind in _QUESTIONS:
         return _QUESTIONS[verdict.kind]
@@ -112,7 +112,7 @@ def advice_for(verdict: Verdict, race: Race | None) -> str:
     return _advise_on_duplicate(verdict, race, words) or flaw or _advise_on_race(verdict, race, words)
 
 
-def _words_for(verdict: Verdict) -> _Words:
+def _words_for(verdict: RequestVerdict) -> _Words:
     writes = [step for call in verdict.run.timeline.executions for step in data_writes(call)]
     tables = {table for step in writes for table in tables_of(step)}
     for orm, words in ((django_orm, _DJANGO), (sqlalchemy_orm, _SQLALCHEMY)):
@@ -132,7 +132,7 @@ def describe_lock(lock: Lock) -> str:
     )
 
 
-def _begins_immediately(verdict: Verdict) -> bool:
+def _begins_immediately(verdict: RequestVerdict) -> bool:
     sent = (step.description.upper() for step in verdict.run.timeline.steps if step.kind == "sqlite")
     begins = [sql for sql in sent if sql.startswith("BEGIN")]
     return bool(begins) and all("IMMEDIATE" in sql or "EXCLUSIVE" in sql for sql in begins)
@@ -148,7 +148,7 @@ def _ask_about_lock(lock: Lock, words: _Words) -> str:
     )
 
 
-def _flaw_of_lock(verdict: Verdict, race: Race, words: _Words) -> str:
+def _flaw_of_lock(verdict: RequestVerdict, race: Race, words: _Words) -> str:
     """If the request takes a lock, say why that did not help."""
     # A key that stays in the cache is probably a cached value.
     locks = [*row_locks(verdict.run), *(lock for lock in verdict.run.locks if lock.reason != ROW and not lock.is_held)]
@@ -184,7 +184,7 @@ def _is_meant_for(lock: Lock, race: Race) -> bool:
     return is_locking_read or lock.is_denied or lock.covers(race.read) or lock.covers(race.write)
 
 
-def _advise_on_duplicate(verdict: Verdict, race: Race | None, words: _Words) -> str:
+def _advise_on_duplicate(verdict: RequestVerdict, race: Race | None, words: _Words) -> str:
     """Return the advice for an insert that a unique constraint has stopped, if there was one."""
     writes = [step for call in verdict.run.timeline.executions for step in data_writes(call)]
     violation = next(filter(statements.is_unique_violation, writes), None)
@@ -211,7 +211,7 @@ def _advise_on_duplicate(verdict: Verdict, race: Race | None, words: _Words) -> 
     return ""
 
 
-def _advise_on_race(verdict: Verdict, race: Race | None, words: _Words) -> str:
+def _advise_on_race(verdict: RequestVerdict, race: Race | None, words: _Words) -> str:
     lock = f"lock the row when you read it ({words.lock})"
     if race is not None and not race.read.statements:
         return "Hold a lock that all processes share, from this read until the write is committed."
@@ -262,7 +262,7 @@ def _advise_on_new_row(race: Race, words: _Words) -> str:
     return f"Add {constraint}, and handle {words.violation}. If several such rows may exist, {parent}."
 
 
-def _has_spare_rows(verdict: Verdict) -> bool:
+def _has_spare_rows(verdict: RequestVerdict) -> bool:
     return verdict.difference.extra.total() > verdict.difference.missing.total()
 
 
@@ -270,6 +270,6 @@ def _is_computed_in_sql(write: Step) -> bool:
     return any(re.search(rf'\b{column}"?\s*[-+]', value) for column, value in assignments_of(write).items())
 
 
-def _differs_only_in_numbers(verdict: Verdict) -> bool:
+def _differs_only_in_numbers(verdict: RequestVerdict) -> bool:
     missing, extra = ({field for fact in facts for field in fact.fields} for facts in verdict.difference)
     return all("." not in name and _NUMBER.fullmatch(value) for name, value in missing ^ extra)

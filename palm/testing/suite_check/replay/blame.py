@@ -19,7 +19,7 @@ from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.sites import function_at
 from palm.testing.suite_check.databases.rows import bare_name
 from palm.testing.suite_check.replay.locks.table import ROW, Lock
-from palm.testing.suite_check.replay.runs import Moments, Run
+from palm.testing.suite_check.replay.runs import Moments, ReplayRun
 from palm.testing.suite_check.replay.statements import (
     data_reads,
     data_writes,
@@ -35,7 +35,7 @@ _FORWARDS_ARGUMENTS = re.compile(r"\*\w+, \*\*\w+")
 _FOR_UPDATE = re.compile(r"(?i)\bFOR (NO KEY )?UPDATE\b")
 
 
-def race_behind(run: Run, tables: Collection[str], serial_runs: Iterable[Run] = ()) -> Race | None:
+def race_behind(run: ReplayRun, tables: Collection[str], serial_runs: Iterable[ReplayRun] = ()) -> Race | None:
     """Return the race that explains why a run of two overlapping requests has failed, or why `tables` differ."""
     is_stale, locks = _compare_reads(run, serial_runs), row_locks(run)
     differing = set(map(bare_name, tables))
@@ -65,7 +65,7 @@ def race_behind(run: Run, tables: Collection[str], serial_runs: Iterable[Run] = 
     return likeliest_race(run.timeline.executions) or max(_mirrored_races(run), key=rank, default=None)
 
 
-def candidate_races(run: Run, tables: Collection[str], ignored_writes: Collection[Step] = ()) -> list[Race]:
+def candidate_races(run: ReplayRun, tables: Collection[str], ignored_writes: Collection[Step] = ()) -> list[Race]:
     """Pair the likeliest write with each earlier read of a table that the other request wrote, the latest read first.
 
     Keys are not compared, because a driver may send one UUID as text and then as bytes.
@@ -93,7 +93,7 @@ def is_on_one_table(race: Race) -> bool:
     return not tables_of(race.rival).isdisjoint(tables_of(race.write))
 
 
-def row_locks(run: Run) -> list[Lock]:
+def row_locks(run: ReplayRun) -> list[Lock]:
     """Return the row locks that SQLite has ignored, or that PostgreSQL has granted."""
     locks = [lock for lock in run.locks if lock.reason == ROW]
     for call in run.timeline.executions:
@@ -137,7 +137,7 @@ def _calls(caller: SourceLine, line: SourceLine) -> bool:
     return f"{function_at(line).rpartition('.')[2]}(" in caller.text
 
 
-def _locked_out_races(run: Run) -> list[Race]:
+def _locked_out_races(run: ReplayRun) -> list[Race]:
     """Pair a write that SQLite has refused with the reads of its transaction, because any of them is enough."""
     for call, other in permutations(run.timeline.executions, 2):
         write = next(filter(is_locked_out, data_writes(call)), None)
@@ -150,7 +150,7 @@ def _locked_out_races(run: Run) -> list[Race]:
     return []
 
 
-def _mirrored_races(run: Run) -> list[Race]:
+def _mirrored_races(run: ReplayRun) -> list[Race]:
     """If the second of two equal requests wrote nothing, it has still passed the checks that the first one made."""
     held, other = run.timeline.executions
     if run.fault_step is None or data_writes(other) or len(set(run.requests)) != 1:
@@ -167,7 +167,7 @@ def _races_of(call: Execution, write: Step, other: Execution, before: Step) -> l
     ]
 
 
-def _compare_reads(run: Run, serial_runs: Iterable[Run]) -> dict[Step, bool]:
+def _compare_reads(run: ReplayRun, serial_runs: Iterable[ReplayRun]) -> dict[Step, bool]:
     """Tell for each read whether it returns other rows if its request comes second. It may not happen then at all."""
     differs = {}
     for serial in serial_runs:

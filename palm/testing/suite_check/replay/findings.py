@@ -23,16 +23,18 @@ from palm.testing.suite_check.replay.advice import advice_for
 from palm.testing.suite_check.replay.blame import function_name, parting_lines, race_behind
 from palm.testing.suite_check.replay.former_ids import former_ids
 from palm.testing.suite_check.replay.redaction import Redaction
-from palm.testing.suite_check.replay.runs import Answer, Run, Runs, writes_of
+from palm.testing.suite_check.replay.runs import ReplayAnswer, ReplayRun, Runs, writes_of
 from palm.testing.suite_check.replay.server_errors import describe_stack
 from palm.testing.suite_check.replay.statements import has_failed, is_insert, is_locked_out, tables_of
-from palm.testing.suite_check.replay.verdicts import LOST, Verdict
-from palm.testing.suite_check.results import Finding
+from palm.testing.suite_check.replay.verdicts import LOST, RequestVerdict
+from palm.testing.suite_check.results import SuiteFinding
 
 MAX_NAMED_COLUMNS = 3
 
 
-def findings_of(verdicts: Sequence[Verdict], requests: Sequence[Request], runs: Runs) -> dict[Run, Finding]:
+def findings_of(
+    verdicts: Sequence[RequestVerdict], requests: Sequence[Request], runs: Runs
+) -> dict[ReplayRun, SuiteFinding]:
     """Explain the verdicts of one replay. This redacts their timelines."""
     # A read is found in the serial runs by its text, so this comes before the redaction.
     races = [
@@ -56,7 +58,9 @@ def subject_of(requests: Sequence[Request]) -> str:
     return "Two such requests" if requests[0] is requests[1] else "These two requests"
 
 
-def _finding_of(verdict: Verdict, race: Race | None, requests: Sequence[Request], redaction: Redaction) -> Finding:
+def _finding_of(
+    verdict: RequestVerdict, race: Race | None, requests: Sequence[Request], redaction: Redaction
+) -> SuiteFinding:
     run = verdict.run
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in verdict.difference))
     if verdict.kind == LOST:
@@ -67,7 +71,7 @@ def _finding_of(verdict: Verdict, race: Race | None, requests: Sequence[Request]
     outcome = [*wrapped(sentences), *rows, *wrapped(dict.fromkeys(origins))]
     racing_lines = [] if race is None else [line for line in parting_lines(race) if line is not None]
     insert = race.write.source if race is not None and is_insert(race.write) else None
-    return Finding(
+    return SuiteFinding(
         cause=_cause_of(verdict, race, racing_lines, requests),
         kind=verdict.kind,
         is_error=verdict.is_error,
@@ -96,7 +100,7 @@ def _describe_last_step(call: Execution) -> str:
     return f"No exception left the request that failed. {last}"
 
 
-def _describe_kill(verdict: Verdict) -> list[str]:
+def _describe_kill(verdict: RequestVerdict) -> list[str]:
     run = verdict.run
     assert run.fault_step is not None, "nothing is lost without the kill"
     result = (
@@ -109,7 +113,7 @@ def _describe_kill(verdict: Verdict) -> list[str]:
     ]
 
 
-def _describe_outcome(verdict: Verdict, gap: Difference, subject: str) -> tuple[list[str], list[str]]:
+def _describe_outcome(verdict: RequestVerdict, gap: Difference, subject: str) -> tuple[list[str], list[str]]:
     """Return sentences, and a list of rows if those do not fit into a sentence."""
     actual, expected = ([answers[0], answers[1]] for answers in (verdict.run.answers, verdict.expected))
     sentences, subject = [], f"{subject} at once"
@@ -155,15 +159,15 @@ def _shortened(gap: Difference) -> Difference:
     return Difference(missing, Counter(shorten(fact, gap.missing) for fact in gap.extra.elements()))
 
 
-def _answers(answers: list[Answer]) -> str:
+def _answers(answers: list[ReplayAnswer]) -> str:
     return " and ".join(map(_answer, answers))
 
 
-def _answer(answer: Answer) -> str:
+def _answer(answer: ReplayAnswer) -> str:
     return f"{answer.status} ({answer.error})" if answer.error else str(answer.status)
 
 
-def _describe_cause(verdict: Verdict, race: Race | None) -> list[str]:
+def _describe_cause(verdict: RequestVerdict, race: Race | None) -> list[str]:
     run = verdict.run
     deadlock = race_sentences(run.timeline.executions, [])
     if race is not None:
@@ -207,7 +211,7 @@ def _describe_calls(noun: str, line: SourceLine | None, step: Step) -> list[str]
     return [f"The {noun} goes through {', '.join(map(location, inner))}."] if inner else []
 
 
-def _cause_of(verdict: Verdict, race: Race | None, lines: list[SourceLine], requests: Sequence[Request]) -> str:
+def _cause_of(verdict: RequestVerdict, race: Race | None, lines: list[SourceLine], requests: Sequence[Request]) -> str:
     """Name a cause by its functions and its table, so that the name survives edits and suits each endpoint."""
     functions = dict.fromkeys(map(function_name, lines))
     endpoints = sorted({request.endpoint for request in requests})

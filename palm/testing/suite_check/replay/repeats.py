@@ -12,10 +12,10 @@ from urllib.parse import unquote
 
 from palm.sim.timeline.model import Execution, Step
 from palm.testing.findings.outcomes import Difference
-from palm.testing.suite_check.databases.rows import NEW, Changes, Table, bare_name
+from palm.testing.suite_check.databases.rows import NEW, RowChanges, Table, bare_name
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.redaction import sent_fields
-from palm.testing.suite_check.replay.runs import Run
+from palm.testing.suite_check.replay.runs import ReplayRun
 from palm.testing.suite_check.replay.statements import (
     data_reads,
     data_writes,
@@ -33,13 +33,13 @@ _STATE_COLUMN = re.compile(r"(?i)stat(e|us)|token|secret|password|nonce|version|
 """A request that finds its row by such a column and then changes it has claimed something."""
 
 
-def has_only_ignored_insert(run: Run) -> bool:
+def has_only_ignored_insert(run: ReplayRun) -> bool:
     """Whether one request's only writes were inserts that the database ignored as duplicates."""
     losers = [call for call in run.timeline.executions if data_writes(call) and not _has_sent(run, call)]
     return any(all(map(is_ignored_duplicate, data_writes(call))) for call in losers)
 
 
-def is_merged_by_constraint(run: Run, gap: Difference, history: Collection[str]) -> bool:
+def is_merged_by_constraint(run: ReplayRun, gap: Difference, history: Collection[str]) -> bool:
     """Whether a request got a unique violation, and was content with the other's row.
 
     `gap` is the difference from both requests in a row.
@@ -54,7 +54,7 @@ def is_merged_by_constraint(run: Run, gap: Difference, history: Collection[str])
     return False
 
 
-def is_rename(request: Request, serial: Run, tables: Mapping[str, Table], history: Collection[str]) -> bool:
+def is_rename(request: Request, serial: ReplayRun, tables: Mapping[str, Table], history: Collection[str]) -> bool:
     """Whether a request only gives a row a new name, so that its repetition does not find the old one."""
     if serial.answers[1].status != 404:
         return False
@@ -71,7 +71,7 @@ def has_only_spare_rows(gap: Difference, tables: Collection[str]) -> bool:
     return not gap.missing and all(fact.kind == NEW and fact.place in tables for fact in gap.extra)
 
 
-def _has_sent(run: Run, call: Execution) -> bool:
+def _has_sent(run: ReplayRun, call: Execution) -> bool:
     # Tests usually mock a payment or collect their mail in memory, so that neither reaches the network.
     if any(send.step.execution is call and send.call.key is None for send in run.sends):
         return True
@@ -85,7 +85,7 @@ def _has_adopted_row(call: Execution, violation: Step, gap: Difference) -> bool:
     return has_fetched and not gap.extra and any(bare_name(fact.place) in tables for fact in gap.missing)
 
 
-def _has_new_name(request: Request, change: Changes) -> bool:
+def _has_new_name(request: Request, change: RowChanges) -> bool:
     """Whether the request has both the old and the new value of a name. A token's next value is the server's choice."""
     if len(change.added) != 1 or len(change.removed) != 1:
         return False

@@ -16,11 +16,11 @@ from unittest.mock import Mock
 
 from palm.testing.isolation.module_state import is_test_module
 from palm.testing.suite_check.recording.requests import Request
-from palm.testing.suite_check.replay.runs import Commits, Run
+from palm.testing.suite_check.replay.runs import Commits, ReplayRun
 from palm.testing.suite_check.results import ReplayDiffers, RolledBack
 
 
-def check_commit(request: Request, run: Run, turn: int, *, is_pair: bool) -> None:
+def check_commit(request: Request, run: ReplayRun, turn: int, *, is_pair: bool) -> None:
     """Check that the replay of a request has committed a write.
 
     Raises:

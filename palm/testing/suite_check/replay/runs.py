@@ -23,7 +23,7 @@ from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.testing.findings.facts import Fact
 from palm.testing.simulate import Simulation
-from palm.testing.suite_check.databases.rows import Changes, DatabaseCopy, facts_of
+from palm.testing.suite_check.databases.rows import DatabaseCopy, RowChanges, facts_of
 from palm.testing.suite_check.recording.requests import Request, Write, writes_in
 from palm.testing.suite_check.replay import applications
 from palm.testing.suite_check.replay.locks.table import LOCK, Lock
@@ -47,7 +47,7 @@ _STATEMENT_START = re.compile(r"[A-Za-z_\"`.,* ]{0,60}")
 """The SQL before its first value, because values may differ from run to run."""
 
 
-class Answer(NamedTuple):
+class ReplayAnswer(NamedTuple):
     """The status of a response, and the class of the exception behind it, if there was one."""
 
     status: int
@@ -55,7 +55,7 @@ class Answer(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Run:
+class ReplayRun:
     """The outcome of sending some requests.
 
     Attributes:
@@ -73,14 +73,14 @@ class Run:
     """
 
     timeline: Timeline
-    answers: dict[int, Answer] = field(default_factory=dict)
+    answers: dict[int, ReplayAnswer] = field(default_factory=dict)
     facts: list[Fact] = field(default_factory=list)
     first_facts: list[Fact] = field(default_factory=list)
     fault_step: Step | None = None
     failed_mutations: set[int] = field(default_factory=set)
     sends: list[Send] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
-    first_changes: dict[str, Changes] = field(default_factory=dict)
+    first_changes: dict[str, RowChanges] = field(default_factory=dict)
     locks: list[Lock] = field(default_factory=list)
     results: dict[Step, list[int]] = field(default_factory=dict)
     origins: dict[Execution, str] = field(default_factory=dict)
@@ -157,8 +157,8 @@ class Runs:
         on_new_run: Callable[[], None],
     ) -> None:
         self.runs_lifespan = requests[-1].has_lifespan
-        self.serial_runs: list[Run] = []
-        self.overlapped_runs: dict[Run, tuple[Sequence[int], Moment, int]] = {}
+        self.serial_runs: list[ReplayRun] = []
+        self.overlapped_runs: dict[ReplayRun, tuple[Sequence[int], Moment, int]] = {}
         self._send_watcher = SendWatcher(sim.timeline)
         self._sim, self._requests, self.database, self._stand_ins = sim, requests, database, stand_ins
         self._start_s, self._on_new_run = start_s, on_new_run
@@ -178,10 +178,10 @@ class Runs:
         self._server = sim.serve_web(app, instances=2)
         self._is_fresh = True
 
-    def serial(self, order: Sequence[int], *, late_s: float = 0.0) -> Run:
+    def serial(self, order: Sequence[int], *, late_s: float = 0.0) -> ReplayRun:
         """Send the requests one after the other. `late_s` delays them, which reveals the values that hold a time."""
 
-        async def send(run: Run) -> None:
+        async def send(run: ReplayRun) -> None:
             if self._requests[0].delivery is not None:
                 # Tasks often record their worker. A late run begins on the other host, so that its name is masked.
                 self._server._pool.next_index = 1 if late_s else 0
@@ -197,19 +197,19 @@ class Runs:
         self.serial_runs.append(self._run(send, lambda run, step, phase: None))
         return self.serial_runs[-1]
 
-    def with_other_keys(self) -> tuple[Run, dict[Step, list[Fact]]]:
+    def with_other_keys(self) -> tuple[ReplayRun, dict[Step, list[Fact]]]:
         """Send only the first request, to tables that generate other keys. Also returns the changes at each commit."""
         committed: dict[Step, list[Fact]] = {}
         unread: list[Step] = []
 
-        def read_commit(run: Run, step: Step, phase: Phase) -> None:
+        def read_commit(run: ReplayRun, step: Step, phase: Phase) -> None:
             # This waits for the next step, because SQLite commits `INSERT ... RETURNING` only once its row is fetched.
             if unread:
                 committed[unread.pop()] = self._read_facts()
             if phase == "after" and not step.is_uncommitted and (step.writes or step.is_in_transaction):
                 unread.append(step)
 
-        async def send(run: Run) -> None:
+        async def send(run: ReplayRun) -> None:
             with outside_user_code():
                 self.database.skip_keys()
             await self._send(run, 0)
@@ -217,17 +217,19 @@ class Runs:
 
         return self._run(send, read_commit), committed
 
-    def overlapped(self, order: Sequence[int], moment: Moment, hold_ns: int, *, enforces_locks: bool = False) -> Run:
+    def overlapped(
+        self, order: Sequence[int], moment: Moment, hold_ns: int, *, enforces_locks: bool = False
+    ) -> ReplayRun:
         """Hold the first request before one of its statements or locks, and send the second meanwhile.
 
         With `enforces_locks`, the locks work that the test's settings disable.
         """
         moments = Moments()
 
-        def hold(run: Run, step: Step, phase: Phase) -> Fault | None:
+        def hold(run: ReplayRun, step: Step, phase: Phase) -> Fault | None:
             return Delay(hold_ns) if phase == "before" and moments.of(step) == moment else None
 
-        async def send(run: Run) -> None:
+        async def send(run: ReplayRun) -> None:
             first = asyncio.ensure_future(self._send(run, order[0]))
             while run.fault_step is None and not first.done():
                 await asyncio.sleep(_POLL_INTERVAL_S)
@@ -237,26 +239,26 @@ class Runs:
         self.overlapped_runs[run] = order, moment, hold_ns
         return run
 
-    def killed(self, commit: int) -> Run:
+    def killed(self, commit: int) -> ReplayRun:
         """Kill the first request's process after that many commits, and then send the second."""
         commits, seen = Commits(), list[Step]()
 
-        def kill(run: Run, step: Step, phase: Phase) -> Fault | None:
+        def kill(run: ReplayRun, step: Step, phase: Phase) -> Fault | None:
             if phase == "after" and step.kind in SQL_KINDS and commits.is_commit(step):
                 seen.append(step)
             return Kill() if len(seen) == commit else None
 
         return self._killed_by(kill)
 
-    def killed_after(self, moment: Moment) -> Run:
+    def killed_after(self, moment: Moment) -> ReplayRun:
         """Kill the first request's process after a statement or a send, and then send the second."""
         moments = Moments()
         return self._killed_by(
             lambda run, step, phase: Kill() if phase == "after" and moments.of(step) == moment else None
         )
 
-    def _killed_by(self, kill: Callable[[Run, Step, Phase], Fault | None]) -> Run:
-        async def send(run: Run) -> None:
+    def _killed_by(self, kill: Callable[[ReplayRun, Step, Phase], Fault | None]) -> ReplayRun:
+        async def send(run: ReplayRun) -> None:
             await self._send(run, 0)
             run.first_facts = self._read_facts()
             await self._send(run, 1)
@@ -265,15 +267,15 @@ class Runs:
 
     def _run(
         self,
-        send: Callable[[Run], Coroutine[Any, Any, None]],
-        choose_fault: Callable[[Run, Step, Phase], Fault | None],
+        send: Callable[[ReplayRun], Coroutine[Any, Any, None]],
+        choose_fault: Callable[[ReplayRun, Step, Phase], Fault | None],
         *,
         enforces_locks: bool = False,
-    ) -> Run:
+    ) -> ReplayRun:
         sim, timeline = self._sim, self._sim.timeline
         self._reset()
         timeline.steps, timeline.executions = [], []
-        run = Run(copy.copy(timeline))
+        run = ReplayRun(copy.copy(timeline))
         self._probes.locks.begin_run(run.locks, is_enforced=enforces_locks)
         fault_kinds = SQL_KINDS | ({OUTGOING, LOCK} if enforces_locks else {OUTGOING})
         self._send_watcher.sends = run.sends
@@ -299,7 +301,7 @@ class Runs:
         run.facts = self._read_facts()
         return run
 
-    def _note_result(self, run: Run, read: Step, effect: Effect) -> None:
+    def _note_result(self, run: ReplayRun, read: Step, effect: Effect) -> None:
         sql = sql_of(read).lower()
         may_be_stale = any(table in sql for table in self._written_tables)
         if may_be_stale and (rows := self._probes.result_of(read, effect)) is not None:
@@ -334,17 +336,17 @@ class Runs:
         kernel = self._sim.cluster.world.kernel
         kernel.wall_offset = self._start_s * NANOSECONDS - EPOCH_NS - kernel.now
 
-    async def _send(self, run: Run, position: int) -> None:
+    async def _send(self, run: ReplayRun, position: int) -> None:
         request, known = self._requests[position], len(run.timeline.executions)
         run.requests.append(request)
         try:
             response = await self._client.request(request.method, "/", headers={applications.POSITION: str(position)})
-            answer = Answer(response.status_code)
+            answer = ReplayAnswer(response.status_code)
             if applications.FAILED_MUTATION in response.headers:
                 run.failed_mutations.add(position)
         except Exception as error:  # the application's own, which a real server turns into a 500
             is_hung = "TimeoutException" in error_types_of(error) and not run.timeline.executions[known].outcome
-            answer = Answer(HUNG, "no response") if is_hung else Answer(500, _name_of(error))
+            answer = ReplayAnswer(HUNG, "no response") if is_hung else ReplayAnswer(500, _name_of(error))
             if not is_hung:
                 self._origins.setdefault(run.timeline.executions[known], describe_origin(error))
         if answer.status in (500, HUNG):

@@ -50,7 +50,7 @@ from palm.testing.suite_check.replay.native_libraries import confine_native_libr
 from palm.testing.suite_check.replay.probes import Probes
 from palm.testing.suite_check.replay.runs import Runs, writes_of
 from palm.testing.suite_check.replay.stand_ins import StandIns
-from palm.testing.suite_check.replay.verdicts import Judge
+from palm.testing.suite_check.replay.verdicts import RequestJudge
 from palm.testing.suite_check.results import Checked, NotChecked, ReplayDiffers
 from palm.testing.suite_check.sends.findings import SendRules
 
@@ -128,16 +128,16 @@ def check(
     return Checked([*found.values(), *about_sends], judge.gaps)
 
 
-def _judge_of(runs: Runs, requests: Sequence[Request], first_refusal: Callable[[], str]) -> Judge:
+def _judge_of(runs: Runs, requests: Sequence[Request], first_refusal: Callable[[], str]) -> RequestJudge:
     try:
-        return Judge(runs, requests)
+        return RequestJudge(runs, requests)
     except ReplayDiffers as error:
         reason = ": ".join(filter(None, (str(error), first_refusal())))
     if requests[0].is_asgi:
         # A test can run a lifespan in ways that the recorder does not see, or replace what it has created.
         runs.runs_lifespan = not runs.runs_lifespan
         with suppress(ReplayDiffers):
-            return Judge(runs, requests)
+            return RequestJudge(runs, requests)
     raise ReplayDiffers(reason)
 
 

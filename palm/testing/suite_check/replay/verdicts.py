@@ -24,7 +24,16 @@ from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay import repeats
 from palm.testing.suite_check.replay.locks.table import Lock, common_lock
 from palm.testing.suite_check.replay.rollbacks import check_commit
-from palm.testing.suite_check.replay.runs import HUNG, Answer, Commits, Moment, Moments, Run, Runs, writes_of
+from palm.testing.suite_check.replay.runs import (
+    HUNG,
+    Commits,
+    Moment,
+    Moments,
+    ReplayAnswer,
+    ReplayRun,
+    Runs,
+    writes_of,
+)
 from palm.testing.suite_check.replay.statements import data_writes, is_locked_out, tables_of
 from palm.testing.suite_check.results import NotChecked, ReplayDiffers
 
@@ -51,7 +60,7 @@ _HISTORY_TABLE = re.compile(r"_versions?$|histor|audit|(^|_)logs?$|^django_sessi
 Order = tuple[int, ...]
 
 
-class Verdict(NamedTuple):
+class RequestVerdict(NamedTuple):
     """A run that no serial order explains.
 
     Attributes:
@@ -62,11 +71,11 @@ class Verdict(NamedTuple):
     """
 
     kind: str
-    run: Run
-    expected: dict[int, Answer]
+    run: ReplayRun
+    expected: dict[int, ReplayAnswer]
     difference: Difference
     lock: Lock | None = None
-    original: Verdict | None = None
+    original: RequestVerdict | None = None
 
     @property
     def is_error(self) -> bool:
@@ -87,11 +96,11 @@ class Verdict(NamedTuple):
 
 
 class _Serial(NamedTuple):
-    answers: dict[int, Answer]
+    answers: dict[int, ReplayAnswer]
     facts: list[Fact]
 
 
-class Judge:
+class RequestJudge:
     """Checks one request, which `requests` has twice, or two requests that followed each other.
 
     Attributes:
@@ -107,21 +116,21 @@ class Judge:
         self._masks = Masks([])
         self._twins: list[list[list[Fact]]] = []
         self._is_confirmed = False
-        self._with_locks: dict[tuple[Order, Moment], tuple[Run, Verdict | None]] = {}
+        self._with_locks: dict[tuple[Order, Moment], tuple[ReplayRun, RequestVerdict | None]] = {}
         first = runs.serial((0, 1))
         for position in (0, 1) if self._is_pair else (0,):
             _compare_with_test(requests[position], first, position)
             check_commit(requests[position], first, position, is_pair=self._is_pair)
-        self._serial_runs: dict[Order, Run] = {(0, 1): first}
+        self._serial_runs: dict[Order, ReplayRun] = {(0, 1): first}
         if self._is_pair:
             self._serial_runs[1, 0] = runs.serial((1, 0))
 
-    def verdicts(self) -> Iterator[Verdict]:
+    def verdicts(self) -> Iterator[RequestVerdict]:
         yield from self.overlap_verdicts()
         if not self._is_pair:
             yield from self._try_kills()
 
-    def overlap_verdicts(self) -> Iterator[Verdict]:
+    def overlap_verdicts(self) -> Iterator[RequestVerdict]:
         for order, serial in self._serial_runs.items():
             spans = [call.ended_ns - call.began_ns for call in serial.timeline.executions if call.ended_ns]
             # Long enough for the other request to run to its end meanwhile.
@@ -151,7 +160,7 @@ class Judge:
         chosen = [*first_writes, *(moment for moment in writes if moment.repetition == 1)][:MAX_OVERLAPS]
         return chosen if self._is_pair else chosen + reads[: max(0, MIN_OVERLAPS - len(chosen))]
 
-    def _judge_overlap(self, run: Run) -> Verdict | None:
+    def _judge_overlap(self, run: ReplayRun) -> RequestVerdict | None:
         # Masks cost further runs, so they are learned only when a difference needs them.
         if not self._is_explained(run):
             self._learn_masks()
@@ -165,9 +174,9 @@ class Judge:
         nearest, gap = self._nearest(run.facts, _BOTH_ORDERS + _PARTIAL_ORDERS * has_failed)
         kind = self._kind_of(run, gap)
         expected = self._serial(nearest if len(nearest) == 2 else (0, 1)).answers
-        return None if kind is None else Verdict(kind, run, expected, gap)
+        return None if kind is None else RequestVerdict(kind, run, expected, gap)
 
-    def _is_explained(self, run: Run) -> bool:
+    def _is_explained(self, run: ReplayRun) -> bool:
         """Whether the outcome is that of a serial order, perhaps without a request that was refused."""
         refused = run.failed_mutations | {position for position, answer in run.answers.items() if _is_refusal(answer)}
         for order in _BOTH_ORDERS + _PARTIAL_ORDERS:
@@ -180,7 +189,7 @@ class Judge:
                 return True
         return False
 
-    def _kind_of(self, run: Run, gap: Difference) -> str | None:
+    def _kind_of(self, run: ReplayRun, gap: Difference) -> str | None:
         serials = [self._serial(order) for order in _BOTH_ORDERS]
         new_answers = [
             answer
@@ -210,7 +219,7 @@ class Judge:
         effects = {fact.kind for fact in facts if fact.place not in self._history}
         return DELETED_TWICE if DELETED in effects and NEW not in effects else BOTH_ACCEPTED
 
-    def _note_hidden_race(self, run: Run) -> None:
+    def _note_hidden_race(self, run: ReplayRun) -> None:
         """A lost update cannot show in a value that is masked as a whole."""
         hidden = {fact.place.lower() for fact in run.facts if self._masks.hides(fact)}
         for race in plausible_races(run.timeline.executions) if hidden else ():
@@ -223,7 +232,7 @@ class Judge:
 
     # -- errors that are only questions -------------------------------------------------------------------------------
 
-    def _excuse(self, verdict: Verdict) -> Verdict:
+    def _excuse(self, verdict: RequestVerdict) -> RequestVerdict:
         """Turn an error into a question if the application probably intends the outcome."""
         if verdict.kind not in (RACE, BOTH_ACCEPTED):
             return verdict
@@ -246,12 +255,14 @@ class Judge:
             return verdict._replace(kind=MERGED)
         return verdict
 
-    def _counts_once(self, run: Run) -> bool:
+    def _counts_once(self, run: ReplayRun) -> bool:
         """Whether either request alone leaves the run's rows. If two people claim one seat, only one of them does."""
         gaps = (self._difference(run.facts, self._serial(order).facts) for order in ((0,), (1,)))
         return not any(self._without_history(gap).size for gap in gaps)
 
-    def _retry_with_locks(self, verdict: Verdict, order: Order, moment: Moment, hold_ns: int) -> list[Verdict]:
+    def _retry_with_locks(
+        self, verdict: RequestVerdict, order: Order, moment: Moment, hold_ns: int
+    ) -> list[RequestVerdict]:
         """If both requests took a disabled lock, return the errors that remain once it works, or else a question."""
         lock = _lock_around_write(verdict.run) if verdict.is_error else None
         if lock is None:
@@ -269,7 +280,7 @@ class Judge:
             return [verdict]
         return list(filter(None, errors)) or [verdict._replace(kind=DISABLED_LOCK, lock=lock)]
 
-    def _error_despite_locks(self, run: Run) -> Verdict | None:
+    def _error_despite_locks(self, run: ReplayRun) -> RequestVerdict | None:
         history = set(map(bare_name, self._history))
         for denied in (lock for lock in run.locks if lock.is_denied):
             has_given_up = all(tables_of(write) <= history for write in data_writes(denied.call))
@@ -283,7 +294,7 @@ class Judge:
 
     # -- kills --------------------------------------------------------------------------------------------------------
 
-    def _try_kills(self) -> Iterator[Verdict]:
+    def _try_kills(self) -> Iterator[RequestVerdict]:
         """A state between two commits is wrong only if sending the request again does not repair it."""
         # A kill after the last commit cannot lose a write.
         early_commits = sum(map(Commits().is_commit, self._serial_runs[0, 1].statements(0))) - 1
@@ -296,9 +307,11 @@ class Judge:
             if self._has_lost_rows(run):
                 self._confirm_masks()
             if self._has_lost_rows(run):
-                yield Verdict(LOST, run, self._serial((0, 1)).answers, self._nearest(run.facts, ((0,), (0, 1)))[1])
+                yield RequestVerdict(
+                    LOST, run, self._serial((0, 1)).answers, self._nearest(run.facts, ((0,), (0, 1)))[1]
+                )
 
-    def _has_lost_rows(self, run: Run) -> bool:
+    def _has_lost_rows(self, run: ReplayRun) -> bool:
         """Whether something is missing, compared both with one request and with two. A spare row does not count."""
         left = self._masks.apply(run.facts).facts
         missing = [self._masks.apply(self._serial(order).facts).facts - left for order in ((0,), (0, 1))]
@@ -348,7 +361,7 @@ class Judge:
         return difference(ours.facts, theirs.facts, ())
 
 
-def _compare_with_test(request: Request, run: Run, turn: int) -> None:
+def _compare_with_test(request: Request, run: ReplayRun, turn: int) -> None:
     answer = run.answers[turn]
     if answer.status != request.status and request.delivery is not None:
         raise ReplayDiffers(f"its replay failed with {request.delivery.first_error or answer.error}")
@@ -362,7 +375,7 @@ def _compare_with_test(request: Request, run: Run, turn: int) -> None:
         raise ReplayDiffers(f"its replay did not `{min(missing)}`, as it did in the test")
 
 
-def _lock_around_write(run: Run) -> Lock | None:
+def _lock_around_write(run: ReplayRun) -> Lock | None:
     """Return a disabled lock that both requests took, and that the held one had at its next write."""
     assert run.fault_step is not None, "the first request was held"
     held = run.timeline.executions[0]
@@ -370,7 +383,7 @@ def _lock_around_write(run: Run) -> Lock | None:
     return common_lock([lock for lock in run.locks if lock.call is not held or all(map(lock.covers, next_write))])
 
 
-def _moments_of_locks(serial: Run, name: str) -> list[Moment]:
+def _moments_of_locks(serial: ReplayRun, name: str) -> list[Moment]:
     first = serial.timeline.executions[0]
     steps = [lock.step for lock in serial.locks if lock.call is first and lock.name == name]
     moments = zip(steps, map(Moments().of, steps), strict=True)
@@ -388,11 +401,11 @@ def _has_broken_reference(ours: Outcome, theirs: Outcome) -> bool:
     return ours.facts == theirs.facts and ours.links != theirs.links
 
 
-def _is_refusal(answer: Answer) -> bool:
+def _is_refusal(answer: ReplayAnswer) -> bool:
     return 400 <= answer.status < 500
 
 
-def _is_alike(answer: Answer, other: Answer) -> bool:
+def _is_alike(answer: ReplayAnswer, other: ReplayAnswer) -> bool:
     return answer.status == other.status or (_is_refusal(answer) and _is_refusal(other))
 
 

@@ -25,10 +25,10 @@ from palm.testing.findings.facts import Fact
 from palm.testing.project import audit_events
 
 _PALMS_OWN = re.compile(r"/palm-(run|postgres|backup)-|^/(dev|proc)/")
-_changed_by_thread: dict[int, Changes] = {}
+_changed_by_thread: dict[int, FileChanges] = {}
 
 
-class Changes(NamedTuple):
+class FileChanges(NamedTuple):
     """The changed `paths` outside `sim.folder`, the test's new folders, and the paths that could not be restored."""
 
     paths: set[Path]
@@ -37,12 +37,12 @@ class Changes(NamedTuple):
 
 
 @contextmanager
-def changes_undone() -> Iterator[Changes]:
+def changes_undone() -> Iterator[FileChanges]:
     """Note the changes that this thread makes in the `with` block, and undo them afterwards."""
     _install_hooks()
     with file_backups.files_restored():
         try:
-            yield _changed_by_thread.setdefault(get_ident(), Changes(set(), [], []))
+            yield _changed_by_thread.setdefault(get_ident(), FileChanges(set(), [], []))
         finally:
             del _changed_by_thread[get_ident()]
 

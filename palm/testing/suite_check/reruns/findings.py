@@ -18,7 +18,7 @@ from palm.testing.suite_check.replay.redaction import Redaction
 from palm.testing.suite_check.replay.verdicts import ERRORS
 from palm.testing.suite_check.reruns.calls import users_lines
 from palm.testing.suite_check.reruns.runs import Rerun
-from palm.testing.suite_check.results import Finding
+from palm.testing.suite_check.results import SuiteFinding
 from palm.testing.suite_check.sends.model import GUESSED
 
 LOST, WRONG, RACE, REPEATED, FAILED = "lost effect", "wrong data", "race", "repeated effect", "different result"
@@ -41,7 +41,7 @@ _NOUNS = {"http": "request", "smtp": "mail", "journal": "enqueue", CALL: "call"}
 _PART_OF_PLACE = re.compile(r"(\w+ \w+://[^/]*)|[^/:?&=]+")
 
 
-class Verdict(NamedTuple):
+class RerunVerdict(NamedTuple):
     kind: str
     is_error: bool
     run: Rerun
@@ -53,7 +53,7 @@ class Verdict(NamedTuple):
         return {(side, fact.target) for side, facts in self.gap._asdict().items() for fact in facts}
 
 
-def finding_of(verdict: Verdict, function: str) -> Finding:
+def finding_of(verdict: RerunVerdict, function: str) -> SuiteFinding:
     run = verdict.run
     redaction = _redaction_for(verdict)
     gap = Difference(*(Counter(_redacted(fact, redaction) for fact in facts.elements()) for facts in verdict.gap))
@@ -68,7 +68,7 @@ def finding_of(verdict: Verdict, function: str) -> Finding:
     is_blocked = verdict.kind == WRONG and last.outcome != "returned"
     lines = [*wrapped(sentences), heading, *facts, *wrapped([_UNBLOCK if is_blocked else ADVICE[verdict.kind]])]
     rank = 0 if verdict.is_error else len(ERRORS)
-    return Finding(function, verdict.kind, verdict.is_error, rank, lines, _steps_of(run, redaction))
+    return SuiteFinding(function, verdict.kind, verdict.is_error, rank, lines, _steps_of(run, redaction))
 
 
 def _describe_fault(run: Rerun, function: str, gap: Difference) -> str:
@@ -99,7 +99,7 @@ def _cite(step: Step, function: str) -> str:
     return f"{location(own)} (through {helpers})" if helpers else location(own)
 
 
-def _redaction_for(verdict: Verdict) -> Redaction:
+def _redaction_for(verdict: RerunVerdict) -> Redaction:
     facts = [*verdict.run.facts, *verdict.gap.missing]
     # The key of a plain value is its name, as in `password:ann`.
     named = [fact._replace(fields=tuple((name or fact.place, text) for name, text in fact.fields)) for fact in facts]

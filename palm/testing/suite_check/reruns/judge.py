@@ -10,7 +10,7 @@ from palm.sim.timeline.model import RETURN, Step
 from palm.testing.findings.outcomes import Masks
 from palm.testing.injection.plan import Point
 from palm.testing.suite_check.reruns import calls, comparison
-from palm.testing.suite_check.reruns.findings import FAILED, LOST, RACE, REPEATED, WRONG, Verdict, finding_of
+from palm.testing.suite_check.reruns.findings import FAILED, LOST, RACE, REPEATED, WRONG, RerunVerdict, finding_of
 from palm.testing.suite_check.reruns.runs import Rerun, Variant
 from palm.testing.suite_check.results import NotChecked, Result
 from palm.testing.suite_check.sends.model import GUESSED
@@ -21,7 +21,7 @@ _UNTIL_THAWED_MS = 10**12
 """The rerun ends a freeze itself. A nearer end would remain as a timer, and keep idle time from being skipped."""
 
 
-class Judge:
+class RerunJudge:
     """Checks one kind of call, and adds its findings and gaps to `result`. Raises NotChecked if it cannot.
 
     `rerun` must cache its results, because the same runs serve as references many times.
@@ -29,7 +29,7 @@ class Judge:
 
     def __init__(self, rerun: Callable[[Variant], Rerun], result: Result) -> None:
         self._rerun, self._result = rerun, result
-        self._verdicts: list[Verdict] = []
+        self._verdicts: list[RerunVerdict] = []
         for has_spare in (True, False):
             self._normal = rerun(Variant(has_spare=has_spare))
             call = self._normal.calls.first_of_each_kind().get(result.request_kind)
@@ -69,7 +69,7 @@ class Judge:
         unusual = (call for call in others if (call.function, call.error_types) not in usual)
         return any((call.ended_ns or 0) < thawed_ns for call in unusual)
 
-    def _add(self, verdict: Verdict) -> None:
+    def _add(self, verdict: RerunVerdict) -> None:
         """Add a finding, unless it is an earlier one that another fault has provoked again."""
         as_serious = (other for other in self._verdicts if other.is_error >= verdict.is_error)
         if not any(verdict.kind == other.kind or verdict.places <= other.places for other in as_serious):
@@ -87,7 +87,7 @@ class Judge:
         for step in freezes[:MAX_FAULTS]:
             yield step, Point("pause", "before", step.kind, step.number, _UNTIL_THAWED_MS)
 
-    def _judge(self, run: Rerun, fault: Point) -> Verdict | None:
+    def _judge(self, run: Rerun, fault: Point) -> RerunVerdict | None:
         normal, start = self._normal, self._call.steps[0]
         has_raised = run.copies[-1].outcome == "raised"
         if Counter(run.facts) == Counter(normal.facts) and not run.has_failed and not has_raised:
@@ -110,15 +110,15 @@ class Judge:
         expected = [comparison.masked(facts, masks) for facts in references]
         gap = comparison.nearest_difference(actual, expected)
         if not gap.size:
-            return Verdict(FAILED, False, run, gap) if run.has_failed or has_raised else None
+            return RerunVerdict(FAILED, False, run, gap) if run.has_failed or has_raised else None
         has_skipped = calls.has_skipped_write(self._call, run.copies)
         twice = comparison.masked(self._twice.facts, masks)
         lost = comparison.lost_kinds(actual, [*expected, twice], has_skipped_write=has_skipped)
         if lost <= {GUESSED} and not (run.has_failed and comparison.has_wrong_data(gap)):
-            return Verdict(LOST if lost else REPEATED, False, run, gap)
+            return RerunVerdict(LOST if lost else REPEATED, False, run, gap)
         if fault.fault == "pause":
-            return Verdict(RACE, True, run, gap)
-        return Verdict(LOST if lost else WRONG, True, run, gap)
+            return RerunVerdict(RACE, True, run, gap)
+        return RerunVerdict(LOST if lost else WRONG, True, run, gap)
 
     def _at_failure_of(self, failed: Rerun, other: Rerun) -> Rerun:
         """Return the `other` run, cut off after the statement at which `failed` has failed, if it has."""

@@ -18,8 +18,8 @@ from palm.testing.injection.runner import GC_THRESHOLDS
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.reruns.calls import Calls, writes_of
-from palm.testing.suite_check.reruns.judge import Judge
-from palm.testing.suite_check.reruns.runs import RepeatableTest, Rerun, Subject, Variant, outside_contact, rerun
+from palm.testing.suite_check.reruns.judge import RerunJudge
+from palm.testing.suite_check.reruns.runs import RepeatableTest, Rerun, RerunSubject, Variant, outside_contact, rerun
 from palm.testing.suite_check.results import BUDGET_SPENT, NotChecked, Result
 
 MAX_ATTEMPTS = 3
@@ -36,7 +36,7 @@ class WatchedTest:
     has_passed: bool = True
     exclusion: str = ""
     simulations: int = 0
-    results: dict[Subject, list[Result]] = field(default_factory=dict)
+    results: dict[RerunSubject, list[Result]] = field(default_factory=dict)
 
 
 class Planner:
@@ -47,7 +47,7 @@ class Planner:
     def __init__(self, ledger: Ledger, budget_s: float | None) -> None:
         self._ledger, self._budget_s = ledger, budget_s
         self._open: dict[Simulation, tuple[WatchedTest, int, Calls]] = {}
-        self._planned: dict[Subject, list[Result]] = {}
+        self._planned: dict[RerunSubject, list[Result]] = {}
         self._attempts = Counter[tuple[str, str]]()
         self._began_s = 0.0
 
@@ -119,10 +119,10 @@ class Planner:
                 result.reason = "it made these writes only in a call that raised or did not end"
             elif sim.timeline.is_full:
                 result.reason = "its test has too many steps"
-            self._watched.results.setdefault(Subject(test, position, limits), []).append(result)
+            self._watched.results.setdefault(RerunSubject(test, position, limits), []).append(result)
         calls.messages.clear()
 
-    def _plan(self, subject: Subject, result: Result) -> None:
+    def _plan(self, subject: RerunSubject, result: Result) -> None:
         self._attempts[result.request_kind, result.reason] += 1
         if self._attempts[result.request_kind, result.reason] > MAX_ATTEMPTS:
             return
@@ -131,7 +131,7 @@ class Planner:
         else:
             self._planned.setdefault(subject, []).append(result)
 
-    def _check_subject(self, subject: Subject, results: list[Result]) -> None:
+    def _check_subject(self, subject: RerunSubject, results: list[Result]) -> None:
         prepare = cache(subject.test.prepare)
 
         @cache
@@ -150,7 +150,7 @@ class Planner:
             return
         self._began_s = cpu_time_s()
         try:
-            Judge(run, result).check()
+            RerunJudge(run, result).check()
         except NotChecked as error:
             result.reason = str(error)
         except Exception as error:  # whatever has gone wrong, the tests keep their results

@@ -29,11 +29,11 @@ from palm.testing.isolation.environment import restored_environment
 from palm.testing.isolation.module_state import ModuleState, is_test_module
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.reruns.calls import Calls
-from palm.testing.suite_check.reruns.changed_files import Changes, changes_undone, without_folders
+from palm.testing.suite_check.reruns.changed_files import FileChanges, changes_undone, without_folders
 from palm.testing.suite_check.reruns.statements import Statement, failed_statement
 from palm.testing.suite_check.results import NotChecked
 from palm.testing.suite_check.sends.mocks import watching_mocks
-from palm.testing.suite_check.sends.model import Call
+from palm.testing.suite_check.sends.model import OutgoingCall
 
 MAX_CALL_FREEZE_NS, MAX_TASK_FREEZE_NS = 12 * NANOSECONDS, 60 * NANOSECONDS
 """How long a frozen instance waits for a second copy, which may be queued behind a message that needs its lock."""
@@ -56,7 +56,7 @@ class RepeatableTest(Protocol):
         """Run the test without reporting it, and return its first exception."""
 
 
-class Subject(NamedTuple):
+class RerunSubject(NamedTuple):
     """The `position`th simulation of a test, and the `limits` that follow from its original run."""
 
     test: RepeatableTest
@@ -109,7 +109,7 @@ class Rerun:
         return bool(self.error_types)
 
 
-def rerun(subject: Subject, modules: ModuleState, variant: Variant) -> Rerun:
+def rerun(subject: RerunSubject, modules: ModuleState, variant: Variant) -> Rerun:
     """Raises NotChecked if the run cannot be observed."""
     run, shared = Rerun(variant), modules.watch_shared_changes()
     with changes_undone() as changes, modules.restored(), restored_environment(variant.seed_offset):
@@ -142,7 +142,7 @@ def outside_contact(sim: Simulation) -> str:
 class _Observer:
     """Implements `palm.testing.simulate.Observer` for one rerun."""
 
-    def __init__(self, subject: Subject, modules: ModuleState, run: Rerun, changes: Changes) -> None:
+    def __init__(self, subject: RerunSubject, modules: ModuleState, run: Rerun, changes: FileChanges) -> None:
         self.seed_offset = run.variant.seed_offset
         self.problem = "its test did not start a new simulation when it ran again"
         self._subject, self._modules, self._run, self._changes = subject, modules, run, changes
@@ -178,7 +178,7 @@ class _Observer:
         if self._is_open and sim is self._sim:
             self.read_state()
 
-    def on_mock_call(self, call: Call) -> None:
+    def on_mock_call(self, call: OutgoingCall) -> None:
         self._mock_calls[call.name, call.key or object()] = call.as_fact()  # calls with one key count once
 
     def on_statement(self) -> None:

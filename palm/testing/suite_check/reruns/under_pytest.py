@@ -27,7 +27,7 @@ class PytestReruns:
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
         if not isinstance(item, pytest.Function):
             return (yield)
-        with self._planner.watching(_Test(item)) as self._watched:
+        with self._planner.watching(_PytestTest(item)) as self._watched:
             if getattr(item.obj, "is_hypothesis_test", False) and {"sim", "palm_sim"} & set(item.fixturenames):
                 self._watched.exclusion = "with Hypothesis"  # a fixture's simulation ends after the last example
             return (yield)
@@ -51,7 +51,7 @@ class PytestReruns:
                     _tear_down_except(session, None)
 
 
-class _Test:
+class _PytestTest:
     """Implements `RepeatableTest`."""
 
     def __init__(self, item: pytest.Function) -> None:

@@ -19,7 +19,7 @@ def watching_tests(planner: Planner) -> AbstractContextManager[None]:
 
     def run(case: unittest.TestCase, result: unittest.TestResult | None = None) -> Any:
         problems = _count_problems(result)
-        with planner.watching(_Test(case)) as watched:
+        with planner.watching(_UnittestTest(case)) as watched:
             returned = real_run(case, result)
             watched.has_passed = _count_problems(result) == problems
         return returned
@@ -27,7 +27,7 @@ def watching_tests(planner: Planner) -> AbstractContextManager[None]:
     return patched(unittest.TestCase, "run", run)
 
 
-class _Test:
+class _UnittestTest:
     """Implements `RepeatableTest`. Each run includes the set-up of the test's class and module."""
 
     def __init__(self, case: unittest.TestCase) -> None:

@@ -14,7 +14,7 @@ from palm.sim.timeline.model import Step
 from palm.testing.findings.facts import MARK, Fact, parse
 from palm.testing.suite_check.databases.rows import NEW, Table, bare_name
 from palm.testing.suite_check.recording.requests import Write
-from palm.testing.suite_check.replay.runs import Commits, Run, Runs, writes_of
+from palm.testing.suite_check.replay.runs import Commits, ReplayRun, Runs, writes_of
 from palm.testing.suite_check.sends.model import Send
 
 MIN_DISTINCTIVE_DIGITS = 6
@@ -24,14 +24,14 @@ _TOKEN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[^\W_]+", re.I
 
 
 class EarlyMessage(NamedTuple):
-    run: Run
+    run: ReplayRun
     send: Send
     table: str
     key: str
     insert: Step
 
 
-def early_messages(runs: Runs, serial: Run) -> Iterator[EarlyMessage]:
+def early_messages(runs: Runs, serial: ReplayRun) -> Iterator[EarlyMessage]:
     """Yield the early messages of the first request of a serial run."""
     tables = runs.database.tables
     suspects = list(_matches(serial, tables))
@@ -49,7 +49,7 @@ def early_messages(runs: Runs, serial: Run) -> Iterator[EarlyMessage]:
             yield match
 
 
-def _matches(run: Run, tables: Mapping[str, Table]) -> Iterator[EarlyMessage]:
+def _matches(run: ReplayRun, tables: Mapping[str, Table]) -> Iterator[EarlyMessage]:
     """Yield the messages that hold a new key, and come before a commit."""
     sends = [send for send in run.sends if send.step.execution is run.timeline.executions[0]]
     # In production, an eager task runs in a worker, with its own transactions.
@@ -69,7 +69,7 @@ def _matches(run: Run, tables: Mapping[str, Table]) -> Iterator[EarlyMessage]:
                 yield EarlyMessage(run, send, table, key, insert)
 
 
-def _is_stored_in_transaction(send: Send, run: Run) -> bool:
+def _is_stored_in_transaction(send: Send, run: ReplayRun) -> bool:
     """Whether the queue's library, and not an eager task, has written the message in the request's transaction."""
     inside = list(filter(send.contains, run.statements(0)))
     is_eager = any(step.source != send.step.source for step in inside)

@@ -15,9 +15,9 @@ from palm.testing.suite_check.replay.blame import function_name, race_behind
 from palm.testing.suite_check.replay.findings import subject_of
 from palm.testing.suite_check.replay.locks.table import Lock, common_lock
 from palm.testing.suite_check.replay.redaction import Redaction
-from palm.testing.suite_check.replay.runs import Run, Runs
+from palm.testing.suite_check.replay.runs import ReplayRun, Runs
 from palm.testing.suite_check.replay.verdicts import CONFIRMING_TWINS_LATE_S, DISABLED_LOCK, ERRORS
-from palm.testing.suite_check.results import Finding
+from palm.testing.suite_check.results import SuiteFinding
 from palm.testing.suite_check.sends.double_sends import Excess, excesses
 from palm.testing.suite_check.sends.early_messages import EarlyMessage, early_messages
 from palm.testing.suite_check.sends.model import Send, lines_of
@@ -44,13 +44,13 @@ class SendRules:
     """
 
     def __init__(
-        self, runs: Runs, requests: Sequence[Request], found: Mapping[Run, Finding], *, is_strict: bool
+        self, runs: Runs, requests: Sequence[Request], found: Mapping[ReplayRun, SuiteFinding], *, is_strict: bool
     ) -> None:
         self._runs, self._requests, self._found, self._is_strict = runs, requests, found, is_strict
         self._is_pair = requests[0] is not requests[1]
         self._redacted = set(found)
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> Iterator[SuiteFinding]:
         if not self._is_pair:
             yield from map(self._explain_early, list(early_messages(self._runs, self._runs.serial_runs[-1])))
         if any(map(self._excesses_in, self._runs.overlapped_runs)):
@@ -60,14 +60,14 @@ class SendRules:
             for run in list(filter(self._excesses_in, self._runs.overlapped_runs)):
                 yield from self._double_sends_in(run)
 
-    def _excesses_in(self, run: Run) -> list[Excess]:
+    def _excesses_in(self, run: ReplayRun) -> list[Excess]:
         # The fix for a run's wrong rows or statuses usually ends its double send too.
         has_error = run in self._found and self._found[run].is_error
         if has_error or run.fault_step is None:
             return []
         return excesses(run.sends, (serial.sends for serial in self._runs.serial_runs))
 
-    def _double_sends_in(self, run: Run) -> list[Finding]:
+    def _double_sends_in(self, run: ReplayRun) -> list[SuiteFinding]:
         lock = common_lock(run.locks)
         if lock is not None:
             locked = self._runs.overlapped(*self._runs.overlapped_runs[run], enforces_locks=True)
@@ -77,7 +77,7 @@ class SendRules:
                 return []
         return [self._explain_excess(run, excess, lock) for excess in self._excesses_in(run)]
 
-    def _explain_excess(self, run: Run, excess: Excess, lock: Lock | None) -> Finding:
+    def _explain_excess(self, run: ReplayRun, excess: Excess, lock: Lock | None) -> SuiteFinding:
         assert run.fault_step is not None, "the first request was held"
         race = race_behind(run, (), self._runs.serial_runs[:2])
         self._redact(run)
@@ -93,7 +93,7 @@ class SendRules:
         advice = _SEND_ONCE if self._requests[0].delivery is None else _SEND_UNDER_LOCK
         return self._finding(DOUBLE_SEND, run, excess.send, decision, [*sentences, advice])
 
-    def _explain_early(self, early: EarlyMessage) -> Finding:
+    def _explain_early(self, early: EarlyMessage) -> SuiteFinding:
         self._redact(early.run)
         sentences = [
             f"`{early.send.call.name}` holds the key of a new row in {early.table} that is not committed yet.",
@@ -102,7 +102,7 @@ class SendRules:
         ]
         return self._finding(EARLY_MESSAGE, early.run, early.send, early.insert, sentences)
 
-    def _finding(self, kind: str, run: Run, send: Send, statement: Step, sentences: list[str]) -> Finding:
+    def _finding(self, kind: str, run: ReplayRun, send: Send, statement: Step, sentences: list[str]) -> SuiteFinding:
         lines = _responsible_lines(send, statement)
         functions = "+".join(dict.fromkeys(map(function_name, lines)))
         cause = f"{functions or self._requests[-1].endpoint}:{send.call.name.replace(' ', '-')}"
@@ -110,9 +110,9 @@ class SendRules:
         rank = len(ERRORS) - 1 if is_error else len(ERRORS)
         text = wrapped([*sentences, *_describe_guess(send)])
         blamed = [(line.file, line.line) for line in lines[:1]]
-        return Finding(cause, kind, is_error, rank, text, all_steps(run.timeline), racing_lines=blamed)
+        return SuiteFinding(cause, kind, is_error, rank, text, all_steps(run.timeline), racing_lines=blamed)
 
-    def _redact(self, run: Run) -> None:
+    def _redact(self, run: ReplayRun) -> None:
         if run not in self._redacted:
             self._redacted.add(run)
             Redaction(self._requests, run.facts, self._runs.database.rows()).apply_to(run.timeline)

@@ -16,7 +16,7 @@ from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.origin import current_message
 from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
-from palm.testing.suite_check.sends.model import Call, idempotency_key_in, values_in
+from palm.testing.suite_check.sends.model import OutgoingCall, idempotency_key_in, values_in
 
 QUEUE_VERBS = ("apply_async", "delay", "enqueue", "produce", "publish")
 VERBS = ("capture", "charge", "deliver", "notify", "pay", "post", "refund", "send", "sendmail", "transfer")
@@ -30,7 +30,7 @@ _NAME_IN_REPR = re.compile(r" name='([^']*)'")
 
 
 @contextmanager
-def watching_mocks(on_send: Callable[[Call], None]) -> Iterator[None]:
+def watching_mocks(on_send: Callable[[OutgoingCall], None]) -> Iterator[None]:
     """Report the calls that simulated functions make to mocks which seem to send."""
     real = CallableMixin.__call__
 
@@ -45,13 +45,13 @@ def watching_mocks(on_send: Callable[[Call], None]) -> Iterator[None]:
         yield
 
 
-def describe_mock(mock: Any, /, *args: Any, **options: Any) -> Call | None:
+def describe_mock(mock: Any, /, *args: Any, **options: Any) -> OutgoingCall | None:
     name = _name_of(mock)
     method = _WORD_BOUNDARY.sub("_", name.rpartition(".")[2]).lower()
     is_queue = bool(_QUEUES.search(method))
     if _READS.match(method) or not (is_queue or _SENDS.search(method)):
         return None
-    call = Call(name, idempotency_key_in((args, options)), is_guess=True)
+    call = OutgoingCall(name, idempotency_key_in((args, options)), is_guess=True)
     if not is_queue or (method.startswith("send") and "mail" in name.lower()):
         return call
     is_delayed = any(options.get(option) is not None for option in ("countdown", "eta", "delay", "at"))

@@ -25,7 +25,7 @@ MAX_DEPTH = 6
 _IDEMPOTENCY = re.compile(r"idempoten|dedup", re.IGNORECASE)
 
 
-class Call(NamedTuple):
+class OutgoingCall(NamedTuple):
     """A description of a call, taken from its arguments.
 
     Attributes:
@@ -52,7 +52,7 @@ class Call(NamedTuple):
 class Send:
     """A call in a run. `outer` is the send inside which it was made, such as that of an eager task."""
 
-    call: Call
+    call: OutgoingCall
     step: Step
     outer: Send | None
 

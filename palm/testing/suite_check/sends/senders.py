@@ -13,36 +13,36 @@ from urllib.parse import urlsplit
 from palm.sim.libraries.django import tasks as django_tasks
 from palm.sim.libraries.django.project import is_installed
 from palm.testing.suite_check.sends.mocks import describe_mock
-from palm.testing.suite_check.sends.model import Call, idempotency_key_in, values_in
+from palm.testing.suite_check.sends.model import OutgoingCall, idempotency_key_in, values_in
 
-Describe = Callable[..., Call | None]
+Describe = Callable[..., OutgoingCall | None]
 
 _DATABASE_QUEUES = ("palm.django", "django_tasks_db", "django_tasks.backends.database")
 """The Django apps that enqueue in the caller's transaction. The tests' settings often replace their backends."""
 
 
-def _mail(*args: Any, **options: Any) -> Call:
-    return Call("mail")
+def _mail(*args: Any, **options: Any) -> OutgoingCall:
+    return OutgoingCall("mail")
 
 
-def _django_mail(backend: Any, messages: Any) -> Call | None:
-    return Call("mail") if messages else None
+def _django_mail(backend: Any, messages: Any) -> OutgoingCall | None:
+    return OutgoingCall("mail") if messages else None
 
 
-def _http(method: str, url: object, content: object) -> Call | None:
+def _http(method: str, url: object, content: object) -> OutgoingCall | None:
     method = method.upper()
     if method not in ("POST", "PATCH", "PUT", "DELETE"):
         return None
     key = str(url) if method in ("PUT", "DELETE") else idempotency_key_in(content)
     # Without the path, which is the secret of many webhooks.
-    return Call(f"{method} {urlsplit(str(url)).hostname or 'request'}", key)
+    return OutgoingCall(f"{method} {urlsplit(str(url)).hostname or 'request'}", key)
 
 
-def _requests(session: Any, request: Any, **options: Any) -> Call | None:
+def _requests(session: Any, request: Any, **options: Any) -> OutgoingCall | None:
     return _http(request.method, request.url, (request.headers, request.body))
 
 
-def _httpx(client: Any, request: Any, **options: Any) -> Call | None:
+def _httpx(client: Any, request: Any, **options: Any) -> OutgoingCall | None:
     try:
         body = request.content
     except RuntimeError:  # it is a stream
@@ -50,46 +50,46 @@ def _httpx(client: Any, request: Any, **options: Any) -> Call | None:
     return _http(request.method, request.url, (request.headers, body))
 
 
-def _connection(connection: Any, method: str, url: str, *args: Any, **options: Any) -> Call | None:
+def _connection(connection: Any, method: str, url: str, *args: Any, **options: Any) -> OutgoingCall | None:
     return _http(method, f"//{connection.host}/{url}", (args, options))
 
 
-def _aiohttp(session: Any, method: str, url: object, **options: Any) -> Call | None:
+def _aiohttp(session: Any, method: str, url: object, **options: Any) -> OutgoingCall | None:
     return _http(method, url, (session.headers, options))
 
 
-def _aiohttp_shortcut(method: str, session: Any, url: object, **options: Any) -> Call | None:
+def _aiohttp_shortcut(method: str, session: Any, url: object, **options: Any) -> OutgoingCall | None:
     return _aiohttp(session, method, url, **options)
 
 
-def _task(name: str, arguments: object, *, is_delayed: bool) -> Call:
-    return Call(name, idempotency_key_in(arguments), () if is_delayed else values_in(arguments), is_task=True)
+def _task(name: str, arguments: object, *, is_delayed: bool) -> OutgoingCall:
+    return OutgoingCall(name, idempotency_key_in(arguments), () if is_delayed else values_in(arguments), is_task=True)
 
 
-def _celery_task(task: Any, /, *args: Any, **options: Any) -> Call | None:
+def _celery_task(task: Any, /, *args: Any, **options: Any) -> OutgoingCall | None:
     return _celery_name(task.app, task.name, *args, **options)
 
 
 def _celery_name(
     app: Any, name: str, args: Any = None, kwargs: Any = None, *others: Any, **options: Any
-) -> Call | None:
+) -> OutgoingCall | None:
     if options.get("retries"):  # a task that retries itself sends nothing new
         return None
     return _task(name, (args, kwargs), is_delayed=bool(options.get("countdown") or options.get("eta")))
 
 
-def _dramatiq(actor: Any, *, args: Any = (), kwargs: Any = None, delay: Any = None, **options: Any) -> Call:
+def _dramatiq(actor: Any, *, args: Any = (), kwargs: Any = None, delay: Any = None, **options: Any) -> OutgoingCall:
     return _task(actor.actor_name, (args, kwargs), is_delayed=bool(delay))
 
 
-def _django_task(task: Any, /, *args: Any, **kwargs: Any) -> Call:
+def _django_task(task: Any, /, *args: Any, **kwargs: Any) -> OutgoingCall:
     call = _task(task.module_path, (args, kwargs), is_delayed=task.run_after is not None)
     is_in_database = any(map(is_installed, _DATABASE_QUEUES))
     is_deferred = getattr(task, "enqueue_on_commit", False) is not False  # the default of early django-tasks
     return call._replace(key=getattr(task, "unique", None) or call.key, follows_commit=is_in_database or is_deferred)
 
 
-def _palm_task(client: Any, route: Any, *args: Any, **options: Any) -> Call:
+def _palm_task(client: Any, route: Any, *args: Any, **options: Any) -> OutgoingCall:
     name = route if isinstance(route, str) else getattr(route, "__qualname__", "task")
     payloads = args, options.get("payload"), options.get("payloads")
     call = _task(name, payloads, is_delayed=bool(options.get("delay") or options.get("at")))
@@ -97,11 +97,11 @@ def _palm_task(client: Any, route: Any, *args: Any, **options: Any) -> Call:
     return call._replace(key=ids or call.key, follows_commit=options.get("connection") is not None)
 
 
-def _redis(client: Any, command: str, *args: Any, **options: Any) -> Call | None:
+def _redis(client: Any, command: str, *args: Any, **options: Any) -> OutgoingCall | None:
     if command not in ("PUBLISH", "XADD", "LPUSH", "RPUSH"):
         return None
     is_list = command.endswith("PUSH")  # which need not be a queue
-    return Call(f"Redis {command}", idempotency_key_in(args), values_in(args[1:]), is_guess=is_list)
+    return OutgoingCall(f"Redis {command}", idempotency_key_in(args), values_in(args[1:]), is_guess=is_list)
 
 
 _DJANGO_TASKS: dict[str, Describe] = {"Task.enqueue": _django_task, "Task.aenqueue": _django_task}

@@ -15,7 +15,7 @@ from palm.sim.user_code.effects import effect
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.origin import current_origin
 from palm.testing.suite_check.replay.hooks import install_hooks
-from palm.testing.suite_check.sends.model import OUTGOING, Call, Send
+from palm.testing.suite_check.sends.model import OUTGOING, OutgoingCall, Send
 from palm.testing.suite_check.sends.senders import SENDERS, Describe
 
 _OPEN_SEND = ContextVar[Send | None]("palm.testing.open_send", default=None)
@@ -40,7 +40,7 @@ class SendWatcher:
     def _watched(self, real: Callable[..., Any], describe: Describe) -> Callable[..., Any]:
         return running_inside(lambda *args, **options: self._noting(self._call_of(describe, args, options)), real)
 
-    def _call_of(self, describe: Describe, args: tuple[Any, ...], options: dict[str, Any]) -> Call | None:
+    def _call_of(self, describe: Describe, args: tuple[Any, ...], options: dict[str, Any]) -> OutgoingCall | None:
         if self._timeline.current_execution() is None or _is_lower_layer():
             return None
         # Wrong arguments are for the library to report.
@@ -49,7 +49,7 @@ class SendWatcher:
         return None
 
     @contextmanager
-    def _noting(self, call: Call | None) -> Iterator[None]:
+    def _noting(self, call: OutgoingCall | None) -> Iterator[None]:
         if call is None:
             yield
             return

@@ -53,7 +53,7 @@ class Uncheckable(Exception):
     """A workload fails even without concurrency and faults, for a reason that is not the answer of a function."""
 
 
-class Verdict(NamedTuple):
+class WorkloadVerdict(NamedTuple):
     """How a run differs from the nearest serial outcome. `detail` is the text of an exception or a hang, and `id`
     names an error that has been confirmed.
     """
@@ -74,8 +74,8 @@ class Verdict(NamedTuple):
         return self.detail.partition(":")[0] if self.kind == EXCEPTION else ""
 
 
-class Oracle:
-    """The serial outcomes of one workload. Raises Uncheckable if they cannot be recorded."""
+class WorkloadJudge:
+    """Judges the runs of one workload by its serial outcomes. Raises Uncheckable if those cannot be recorded."""
 
     def __init__(self, trials: Trials, workload: Workload, accepted: Collection[str]) -> None:
         """`accepted` has the ids of the errors whose outcomes count as serial ones."""
@@ -112,7 +112,9 @@ class Oracle:
             self._add_orders(defers_tasks=True, is_settling=False)
         self._update_outcomes(self._plain[0])
 
-    def check(self, plan: Plan, *, is_traced: bool, known_exceptions: Collection[str]) -> tuple[Trial, Verdict | None]:
+    def check(
+        self, plan: Plan, *, is_traced: bool, known_exceptions: Collection[str]
+    ) -> tuple[Trial, WorkloadVerdict | None]:
         """Run the calls concurrently with the plan's faults. Returns the run, and how it is wrong, if it is.
 
         A run that raises one of the `known_exceptions` gets no verdict, which saves the runs that would confirm it.
@@ -123,14 +125,14 @@ class Oracle:
         earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
         verdict = self._settle(trial, known_exceptions)
         if verdict is None and trial.stale_connection:
-            verdict = Verdict(STALE, trial, detail=trial.stale_connection)
+            verdict = WorkloadVerdict(STALE, trial, detail=trial.stale_connection)
         self.doubt = earlier_doubt or self._hidden_race(trial)
         if verdict is not None and verdict.id in self._accepted and verdict.kind != HANG:
             self._serial[verdict.trial] = 0
             self._update_outcomes(verdict.trial)
         return trial, verdict
 
-    def _settle(self, trial: Trial, known_exceptions: Collection[str]) -> Verdict | None:
+    def _settle(self, trial: Trial, known_exceptions: Collection[str]) -> WorkloadVerdict | None:
         """Judge a run, and make the further runs that could excuse it."""
         plan = trial.run.plan
         if not self._twins and self._outcome(trial.facts).facts not in (outcome.facts for outcome in self._outcomes):
@@ -186,7 +188,7 @@ class Oracle:
         concurrent = self._trials.run(self._workload, trial.run.plan, replace(self._concurrent, is_traced=True))
         return _instructions_of([concurrent]) <= _instructions_of(serial)
 
-    def _named(self, verdict: Verdict) -> Verdict:
+    def _named(self, verdict: WorkloadVerdict) -> WorkloadVerdict:
         cause = verdict.detail.partition(":")[0]
         if verdict.kind == HANG:
             stuck = [
@@ -218,20 +220,20 @@ class Oracle:
         outcome = self._masks.apply(self._ids.marked(facts))
         return outcome._replace(facts=without_service_ids(outcome.facts, self._service_ids))
 
-    def _skipped_ids(self, trial: Trial) -> Verdict | None:
+    def _skipped_ids(self, trial: Trial) -> WorkloadVerdict | None:
         """Return a question if a counter has issued more ids than in any serial order. Some numbers allow no gaps."""
         actual, *serial = (Counter(filter(self._ids.is_counter, run.state)) for run in (trial, *self._serial))
         if actual in serial:
             return None
-        return Verdict(REPEATED, trial, Difference(serial[0] - actual, actual - serial[0]))
+        return WorkloadVerdict(REPEATED, trial, Difference(serial[0] - actual, actual - serial[0]))
 
-    def _misordered(self, trial: Trial) -> Verdict | None:
+    def _misordered(self, trial: Trial) -> WorkloadVerdict | None:
         """Return an error if a list that calls change by position has its items in no serial order."""
         commands = "; ".join(step.description for step in self._effects if step.kind == "redis")
         for key in sorted(set(_BY_POSITION.findall(commands))):
             actual, *serial = (self._list_at(key, run) for run in (trial, *self._serial))
             if actual.fields and actual not in serial:  # the list may have expired
-                return Verdict(RACE, trial, Difference(Counter(serial[:1]), Counter([actual])))
+                return WorkloadVerdict(RACE, trial, Difference(Counter(serial[:1]), Counter([actual])))
         return None
 
     def _list_at(self, key: str, trial: Trial) -> Fact:
@@ -325,7 +327,7 @@ class Oracle:
         facts = self._outcome([answer.fact]).facts
         return answer.error not in _UNDECIDED and not any(facts <= outcome.facts for outcome in self._outcomes)
 
-    def _judge(self, trial: Trial) -> Verdict | None:
+    def _judge(self, trial: Trial) -> WorkloadVerdict | None:
         """Compare a run with the serial ones. If it has repeated a request, the service's ids may differ."""
         verdict = self._compare(trial)
         if not _is_error(verdict) or not (ids := self._learn_service_ids(trial)):
@@ -361,9 +363,9 @@ class Oracle:
             ids |= {position: min(first, ids.get(position, first)) for position, first in found.items()}
         return ids
 
-    def _compare(self, trial: Trial) -> Verdict | None:
+    def _compare(self, trial: Trial) -> WorkloadVerdict | None:
         if isinstance(trial.run.error, Hang):
-            return Verdict(HANG, trial, detail=str(trial.run.error))
+            return WorkloadVerdict(HANG, trial, detail=str(trial.run.error))
         if trial.problem:
             raise Uncheckable(trial.problem)
         self._update_outcomes(trial)
@@ -372,7 +374,7 @@ class Oracle:
         candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
         gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
         if trial.exit and not is_after_fault:  # after one, a server may exit in order to be restarted
-            return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}")
+            return WorkloadVerdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}")
         if not gap.size and nearest.links == outcome.links:
             return self._misordered(trial) or self._skipped_ids(trial)
         if self._has_reported_fault(trial, gap):
@@ -381,7 +383,7 @@ class Oracle:
             gap = self._difference(outcome.numbered, nearest.numbered)
         elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(trial, gap, nearest):
             if is_after_fault or _count_kept_ids(outcome) <= _count_kept_ids(nearest):
-                return Verdict(REPEATED, trial, gap)
+                return WorkloadVerdict(REPEATED, trial, gap)
             gap = self._difference(outcome.numbered, nearest.numbered)
         new_errors = [
             f"{answer.error}: {answer.value}" for answer in trial.answers if answer.error and self._is_new(answer)
@@ -389,16 +391,18 @@ class Oracle:
         is_single = len(self._workload.calls) == 1
         may_be_repetition = is_after_fault and not (is_single and new_errors)
         if may_be_repetition and (repeated := self._repetition(trial, outcome, is_single)) is not None:
-            return Verdict(REPEATED, trial, repeated if repeated.size else gap)
+            return WorkloadVerdict(REPEATED, trial, repeated if repeated.size else gap)
         if new_errors:
-            return Verdict(EXCEPTION, trial, gap, new_errors[0])
+            return WorkloadVerdict(EXCEPTION, trial, gap, new_errors[0])
         if _has_failed_task(gap):
             raised = [execution.result for execution in trial.executions if execution.outcome == "raised"]
-            return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}" if trial.exit else "".join(raised[-1:]))
+            return WorkloadVerdict(
+                EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}" if trial.exit else "".join(raised[-1:])
+            )
         # A paused call can race with its own redelivery.
         can_race = not is_single or any(point.fault == "pause" for point in trial.run.plan.points)
         is_lost = is_after_fault and _state(gap.missing) and not (can_race and _state(gap.extra))
-        return Verdict(LOST if is_lost else RACE, trial, gap)
+        return WorkloadVerdict(LOST if is_lost else RACE, trial, gap)
 
     def _has_reported_fault(self, trial: Trial, gap: Difference) -> bool:
         """Whether the server or PALM reported the fault as a final failure, so that nothing was lost in silence."""
@@ -448,7 +452,7 @@ def has_fault(plan: Plan) -> bool:
     return any(point.fault != "delay" for point in plan.points)
 
 
-def _is_error(verdict: Verdict | None) -> bool:
+def _is_error(verdict: WorkloadVerdict | None) -> bool:
     return verdict is not None and verdict.is_error
 
 
