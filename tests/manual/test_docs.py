@@ -123,7 +123,6 @@ RUN = [
     "clients",
     "store",
     "how-to",
-    "load",
     "models",
     "tables",
     "from-pylm",

@@ -218,7 +218,7 @@ class Fates(Tasks):
     def check_rate(self) -> None:
         runs = sorted((run for run in self.history.runs.values() if run.function == "limited"), key=lambda r: r.start)
         for first, second in combinations(runs, 2):
-            # Limit in docs/load.md: "Instances do not otherwise coordinate: they can all make a call at the same
+            # Limit in docs/clients.md: "Instances do not otherwise coordinate: they can all make a call at the same
             # moment, and the share of an unhealthy one goes unused."
             if first.worker != second.worker and not self.coordinates_rates:
                 continue

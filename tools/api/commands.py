@@ -28,7 +28,7 @@ RULES = {
     "run": "processes.md stops.md",
     "gateway": "gateway.md",
     "registry": "processes.md#the-development-registry",
-    "call": "calls.md",
+    "call": "../clients.md",
     "job": "named-job-rules.md#standard-input-and-output-of-palm-job file-formats.md file-jobs.md",
     "tasks": "task-rules.md",
     "jobs": "named-job-rules.md status.md#keyed-streams-in-palm-jobs-show",
