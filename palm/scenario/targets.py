@@ -13,6 +13,7 @@ from typing import Mapping
 
 from palm.core.text.names import is_name
 from palm.sim.network import Ends
+from palm.sim.rules import SERVICE_PREFIX
 
 LOCAL = Ends("local", "local", True)
 """The value of the keyword `local`, which selects the connections between processes on the same host. Network faults
@@ -193,6 +194,8 @@ def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
     """
 
     def within(end: str, pattern: str) -> bool:
+        if end.startswith(SERVICE_PREFIX):
+            return pattern == end
         if pattern.startswith("zone:") and not end.startswith(("zone:", "*")):
             return registry_members_of(end) is None and (
                 zones is None or zones.get(end) == pattern.removeprefix("zone:")

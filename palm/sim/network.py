@@ -19,6 +19,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from palm.errors import BadRequest, did_you_mean
 from palm.sim.draws import DrawKey, Fixed
 from palm.sim.kernel import NANOSECONDS, Clock
+from palm.sim.rules import SERVICE_PREFIX
 from palm.sim.rules import Action as Action
 from palm.sim.rules import Cut as Cut
 from palm.sim.rules import Ends as Ends
@@ -380,6 +381,10 @@ class Network:
         self._changed()
         return rule
 
+    @property
+    def has_rules(self) -> bool:
+        return bool(self._rules)
+
     def rule_named(self, name: str) -> Rule:
         return self._rules[name]
 
@@ -440,6 +445,8 @@ class Network:
         return ends.both and self._matches(ends.src, dst) and self._matches(ends.dst, src)
 
     def _matches(self, pattern: str, host: str) -> bool:
+        if host.startswith(SERVICE_PREFIX):
+            return pattern == host
         if pattern in ("*", host) or pattern == self._groups.get(host):
             return True
         return pattern.startswith("zone:") and self._zones[host] == pattern[5:]
@@ -455,7 +462,7 @@ class Network:
                 zones = list(self._zones.values())
                 if pattern[5:] not in zones:
                     raise BadRequest(f"no host is in {pattern}{did_you_mean(pattern[5:], zones)}")
-            elif pattern != "*" and pattern not in self._groups.values():
+            elif pattern != "*" and pattern not in self._groups.values() and not pattern.startswith(SERVICE_PREFIX):
                 self._check_host(pattern)
 
     def _check_host(self, name: str) -> None:

@@ -12,6 +12,9 @@ from typing import Protocol
 from palm.errors import BadRequest
 from palm.sim.draws import Distribution, Fixed
 
+SERVICE_PREFIX = "service "
+"""Marks the end of a link that is an external service. Neither `*` nor a zone selects such an end."""
+
 
 @dataclass(frozen=True, slots=True)
 class Link:
@@ -83,6 +86,10 @@ class Rule:
     hits: int = 0
     active: bool = True
     _held: list[Callable[[], None]] = field(default_factory=list)
+
+    def on_removal(self, callback: Callable[[], None]) -> None:
+        """Internal: call `callback` when the fault ends."""
+        self._held.append(callback)
 
 
 @dataclass(eq=False, slots=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from palm.core.route import parse_route
@@ -22,6 +23,7 @@ from palm.scenario.expectations import CHECK, CHECKS
 from palm.scenario.jobs import JobBlock, Messages
 from palm.scenario.parsers import D, parse_block
 from palm.scenario.script import SCRIPT, Step
+from palm.scenario.service_links import with_link_ends
 from palm.scenario.targets import (
     HalfOf,
     InstanceOf,
@@ -35,7 +37,8 @@ from palm.sim.cluster import Cluster
 from palm.sim.history import History
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends
-from palm.sim.services.service import find_service
+from palm.sim.rules import SERVICE_PREFIX
+from palm.sim.services.service import directory_of, find_service
 from palm.testing.recorder import RecordedJob
 from palm.testing.yaml_values import as_tree
 
@@ -71,6 +74,7 @@ def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
     if link:
         action: Any = step.action
         step = replace(step, action=replace(action, link=Ends.parse(link)))
+        step = with_link_ends(step, partial(read_link_end, cluster))
     servers, hosts = list(cluster.instances), list(cluster.world.network.hosts)
     for part in (step.action, step.trigger):
         _check_name(
@@ -89,7 +93,7 @@ def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
             _check_name("server or host", name, [*servers, *hosts])
     if (ends := getattr(step.action, "link", None)) is not None:
         for end in (ends.src, ends.dst):
-            if end != "*" and not end.startswith("zone:") and registry_members_of(end) is None:
+            if end != "*" and not end.startswith(("zone:", SERVICE_PREFIX)) and registry_members_of(end) is None:
                 _check_name("host", end, hosts)
     if isinstance(step.action, ServiceFault):
         find_service(cluster.world.kernel, step.action.service)
@@ -98,6 +102,26 @@ def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
     if step.action_name in ("secure", "open", "revoke") and not cluster.can_be_secure:
         raise BadRequest(f"{step.action_name!r} needs a simulation that was created with can_be_secure=True")
     return step
+
+
+def read_link_end(cluster: Cluster, end: str) -> str:
+    """Return the network's name for the service that one end of a link names, or else the end as it is.
+
+    Raises:
+        BadRequest: The simulation has services, and the end names neither a host nor exactly one of them.
+    """
+    network, directory = cluster.world.network, directory_of(cluster.world.kernel)
+    if directory is None or not directory.services:
+        return end
+    if (service := directory.hosted_on(end)) is not None:
+        return service.link_end
+    is_pattern = end == "*" or end.startswith("zone:") or registry_members_of(end) is not None
+    if is_pattern or network.has_host(end) or end in cluster.instances:
+        return end
+    try:
+        return find_service(cluster.world.kernel, end).link_end
+    except BadRequest as error:
+        raise BadRequest(f"no host is named {end!r}{did_you_mean(end, network.hosts)}, and {error}") from None
 
 
 def _check_name(description: str, name: str | None, known: list[str]) -> None:

@@ -23,6 +23,7 @@ from palm.scenario.service_addresses import fill_placeholders
 from palm.scenario.user_code import fake_of
 from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
+from palm.sim.rules import SERVICE_PREFIX, Ends
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
 from palm.sim.user_code import fakes
@@ -90,7 +91,7 @@ def start_services(
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
             raise ScenarioError(f"{position}: {error}") from error
-        service.aliases.add(name)
+        service.aliases |= {name, SERVICE_PREFIX + name}
     return mail
 
 
@@ -100,6 +101,19 @@ def fail_service(cluster: Cluster, fault: ServiceFault) -> ActionResult:
     """
     service = find_service(cluster.world.kernel, fault.service)
     return ActionResult.until_ended(count_from_now(lambda: service.requests), fault.start(service))
+
+
+def resolve_services(link: Ends, cluster: Cluster) -> Ends:
+    """Return the link with the network's own name for each service at its ends, just before a fault begins there."""
+
+    def resolve(end: str) -> str:
+        if not end.startswith(SERVICE_PREFIX):
+            return end
+        service = find_service(cluster.world.kernel, end)
+        service.notice_closed()  # a session that ended before a partition must not keep its locks
+        return service.link_end
+
+    return Ends(resolve(link.src), resolve(link.dst), link.both)
 
 
 class Interceptor:

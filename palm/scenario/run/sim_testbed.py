@@ -21,7 +21,7 @@ from palm.scenario.primitives import ActionResult, apply_link_fault, count_from_
 from palm.scenario.run.faults import SimProcess, SimRegistryFaults, resolve_leader
 from palm.scenario.run.mark_faults import MarkFaults
 from palm.scenario.run.server_classes import class_of
-from palm.scenario.run.services import Interceptor, fail_service
+from palm.scenario.run.services import Interceptor, fail_service, resolve_services
 from palm.scenario.sources import CodeRef
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import belongs_to_job
@@ -61,7 +61,7 @@ class SimTestbed:
     def inject_into_network(self, step: str, fault: NetworkFault) -> ActionResult:
         if isinstance(fault, ConnectionFault):
             return fault.inject(self.registry)
-        ends = resolve_leader(fault.link, self._cluster)
+        ends = resolve_services(resolve_leader(fault.link, self._cluster), self._cluster)
         return apply_link_fault(self._cluster.world.network, ends, fault.link_action(), step)
 
     # -- processes ----------------------------------------------------------------------------------------------------

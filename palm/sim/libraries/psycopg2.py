@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import cache, cached_property, partial, wraps
 from importlib import import_module
+from math import inf
 from typing import Any
 
 from palm.sim.libraries.wrappers import OnPostgres, Opener, Redirect, SetAttribute, calling_first, combined
@@ -26,9 +29,11 @@ def replace_waits(run: Callable[..., Any], patches: Patches) -> None:
         def steps() -> Any:
             while flags := connection.poll():  # POLL_READ and POLL_WRITE equal psycopg 3's flags
                 while not (yield (connection.fileno(), flags) if is_connecting else flags):
-                    pass
+                    if is_connecting and time.monotonic() >= deadline:
+                        raise psycopg2.OperationalError("connection to server failed: timeout expired\n")
 
         is_connecting = connection.status == 0  # STATUS_SETUP
+        deadline = time.monotonic() + _connect_timeout_s(connection) if is_connecting else inf
         run(steps(), None if is_connecting else connection.fileno(), interval=1.0)
 
     extensions = import_module("psycopg2.extensions")  # an ImportError if the tests have mocked psycopg2
@@ -37,6 +42,13 @@ def replace_waits(run: Callable[..., Any], patches: Patches) -> None:
     patches.set(psycopg2, "_connect", partial(_connect_as, locking, psycopg2._psycopg._connect))
     patches.undo.append(partial(extensions.set_wait_callback, extensions.get_wait_callback()))
     extensions.set_wait_callback(wait)
+
+
+def _connect_timeout_s(connection: Any) -> float:
+    """Return the connection's `connect_timeout`, which libpq leaves to the caller when it does not wait by itself."""
+    options = sys.modules["psycopg2.extensions"].parse_dsn(connection.dsn)
+    text = options.get("connect_timeout", os.environ.get("PGCONNECT_TIMEOUT", "")).strip()
+    return max(2, int(text)) if text.isdecimal() and int(text) else inf  # libpq's minimum
 
 
 def _locked(real: Callable[..., Any]) -> Callable[..., Any]:

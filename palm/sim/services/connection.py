@@ -11,6 +11,7 @@ from functools import partial
 from itertools import count
 
 from palm.sim.draws import DrawKey, Uniform
+from palm.sim.services.cuts import Gate
 from palm.sim.services.service import Service, ServiceRequest
 from palm.sim.user_code import direct_writes, effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
@@ -43,7 +44,7 @@ class Connection:
                 service.requests += 1
                 raise os_error(errno.ECONNREFUSED)
             service.connections += 1
-            service.resets[self._reset] = None
+            service.resets[self._on_outage] = None
         self.received = bytearray()
         self.is_at_end = self.is_reset = False
         self.on_readable: Callable[[], None] | None = None
@@ -52,10 +53,13 @@ class Connection:
         key = DrawKey(self.kernel.seed, f"{service.name}/connection-{service.connections}")
         self._latencies_ns = map(partial(key.sample, LATENCY), count(1))
         self._at_service_ns = self._at_client_ns = 0
+        self._requests = Gate(service, current_machine(), is_to_service=True)
+        self._replies = Gate(service, current_machine(), is_to_service=False)
         self._is_closed = self._loses_replies = False
         self._unanswered: deque[Effect | None] = deque()
         self._answered: deque[tuple[Effect | None, str]] = deque()
         self._session = service.accept(self)
+        self._has_session = True
         if process is not None:
             process.at_end(self._reset)  # another process may find the connection in a module-level pool
 
@@ -74,6 +78,8 @@ class Connection:
         """
         if self.is_reset or self._is_closed:
             raise os_error(errno.ECONNRESET)
+        # A constructor or another process may have opened the connection.
+        self._requests.machine = self._replies.machine = current_machine()
         request = self._session.parse(data)
         if request is None:
             return
@@ -132,8 +138,15 @@ class Connection:
     def _disconnect(self) -> None:
         if not self._is_closed:
             self._is_closed = True
-            self._service.resets.pop(self._reset, None)
-            self._to_service(self._session.close, 0)
+            if self._requests.is_open:  # otherwise the service still has the connection
+                self._service.resets.pop(self._on_outage, None)
+            self._to_service(self._close_session, 0)
+
+    def _close_session(self) -> None:
+        self._service.resets.pop(self._on_outage, None)
+        if self._has_session:
+            self._has_session = False
+            self._session.close()
 
     # -- the service's end --------------------------------------------------------------------------------------------
 
@@ -157,16 +170,16 @@ class Connection:
     def _to_service(self, arrive: Callable[[], None], delay_ns: int) -> None:
         if self._is_direct:
             with outside_user_code():
-                return arrive()
+                return self._requests.forward(arrive)
         self._at_service_ns = max(self._at_service_ns, self.kernel.now + next(self._latencies_ns) + delay_ns)
-        self.kernel.call_at(self._at_service_ns, arrive)
+        self.kernel.call_at(self._at_service_ns, partial(self._requests.forward, arrive))
 
     def _to_client(self, arrive: Callable[[], None]) -> None:
         if self._is_direct:
-            arrive()
+            self._replies.forward(arrive)
         elif not self._loses_replies:
             self._at_client_ns = max(self._at_client_ns, self.kernel.now + next(self._latencies_ns))
-            self.kernel.call_at(self._at_client_ns, arrive)
+            self.kernel.call_at(self._at_client_ns, partial(self._replies.forward, arrive))
 
     def _arrive(self, request: ServiceRequest, loss: LoseReply | None) -> None:
         if self._service.outages and not self._is_direct:
@@ -187,6 +200,14 @@ class Connection:
                 self._answered.append((effect, outcome))
             self._notify()
 
+    def _on_outage(self) -> None:
+        """Reset the connection at both ends, even across a partition."""
+        self._requests.discard()
+        self._replies.discard()
+        if self._is_closed:  # the partition was holding that back
+            self._to_service(self._close_session, 0)
+        self._reset()
+
     def _reset(self) -> None:
         self._disconnect()
         self._end(is_reset=True)
@@ -199,6 +220,12 @@ class Connection:
     def _notify(self) -> None:
         if self.on_readable is not None:
             self.on_readable()
+
+
+def current_machine() -> str | None:
+    """Return the host on which the calling code runs, or None outside a simulated process."""
+    process = current_process()
+    return None if process is None else process.machine
 
 
 def os_error(number: int) -> OSError:

@@ -14,6 +14,8 @@ from urllib.parse import SplitResult, urlsplit
 
 from palm.errors import BadRequest
 from palm.sim.kernel import Kernel
+from palm.sim.network import Network
+from palm.sim.rules import SERVICE_PREFIX
 from palm.sim.user_code.effects import Statement
 from palm.sim.user_code.patching.patches import set_environment_variables
 
@@ -88,6 +90,8 @@ class Service:
         reply_losses: The number of active faults that make the service execute requests but lose the replies.
         requests: The number of requests so far, plus the connections that an outage refused or reset.
         resets: The functions that reset the open connections, one for each connection.
+        network: The network whose partitions can separate hosts from the service.
+        notice_closed: A function that looks for connections that their clients have closed without telling.
     """
 
     name: str
@@ -101,6 +105,13 @@ class Service:
     requests: int = 0
     connections: int = 0
     resets: dict[Callable[[], None], None] = field(default_factory=dict)
+    network: Network | None = None
+    notice_closed: Callable[[], None] = lambda: None
+
+    @property
+    def link_end(self) -> str:
+        """The name by which the network's rules select the service."""
+        return SERVICE_PREFIX + self.name
 
     def go_down(self) -> Callable[[], None]:
         """Start an outage, which resets all connections and refuses new ones but keeps the service's data.
@@ -154,6 +165,11 @@ class Directory:
 
     def find(self, host: str, port: int) -> Service | None:
         return self.services.get((self.address_of(host), port))
+
+    def hosted_on(self, machine: str) -> Service | None:
+        """Return the service whose own process runs on the machine. Only HTTP and Redis services have one."""
+        with_process = (service for service in self.services.values() if service.kind in ("http", "redis"))
+        return next((service for service in with_process if service.name == machine), None)
 
     def reach(self, host: str, port: int) -> Service | None:
         """Return the service for a client that is about to connect."""

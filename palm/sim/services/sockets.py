@@ -7,6 +7,7 @@ exceptions.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import io
 import os
@@ -22,8 +23,9 @@ from typing import Any, Protocol, Self
 from palm.errors import HarnessError
 from palm.sim.kernel import FOREVER, NANOSECONDS, Kernel
 from palm.sim.services.advice import no_service_at
-from palm.sim.services.connection import Connection, os_error
-from palm.sim.services.service import LOOPBACK, Directory, directory_of
+from palm.sim.services.connection import Connection, current_machine, os_error
+from palm.sim.services.cuts import Handshake
+from palm.sim.services.service import LOOPBACK, Directory, Service, directory_of
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.origin import is_importing
@@ -84,10 +86,10 @@ def resolve(host: Any, port: Any) -> list[tuple[Any, ...]]:
     raise _refused(no_service_at(name, number, directory))
 
 
-def connect(host: Any, port: Any) -> SimSocket:
+async def connect(host: Any, port: Any) -> SimSocket:
     """Return a socket that is connected to a simulated service."""
     connected = SimSocket()
-    connected.connect((host, port))
+    await connected.connect_async((host, port))
     return connected
 
 
@@ -112,16 +114,35 @@ class SimSocket:
         return self._connection
 
     def connect(self, address: tuple[Any, ...]) -> None:
+        service = self._choose_peer(address)
+        is_blocking = self._timeout_s != 0  # otherwise only the requests wait for a partition to end
+        if is_blocking and not wait_readable([Handshake(service, current_machine())], self._timeout_s):
+            raise TimeoutError("timed out")
+        self._connection = Connection(service)
+
+    async def connect_async(self, address: tuple[Any, ...]) -> None:
+        service = self._choose_peer(address)
+        handshake = Handshake(service, current_machine())
+        if not handshake.is_readable:
+            arrived = asyncio.Event()
+            handshake.on_readable = arrived.set
+            await arrived.wait()
+        self._connection = Connection(service)
+
+    def _choose_peer(self, address: tuple[Any, ...]) -> Service:
         directory = _directory() or _directory_of_test()
         host, port = os.fsdecode(address[0]), int(address[1])
         service = None if directory is None else directory.reach(host, port)
         if directory is None or service is None:
             raise _refused(no_service_at(host if directory is None else directory.name_of(host), port, directory))
-        self._connection, self._peer = Connection(service), (directory.address_of(host), port)
+        self._peer = directory.address_of(host), port
+        return service
 
     def connect_ex(self, address: tuple[Any, ...]) -> int:
         try:
             self.connect(address)
+        except TimeoutError:
+            return errno.EAGAIN
         except OSError as error:
             return error.errno or errno.ECONNREFUSED
         return 0

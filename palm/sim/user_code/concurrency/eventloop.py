@@ -214,13 +214,13 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         return sockets.resolve(host, port)
 
     async def sock_connect(self, sock: Any, address: Any) -> None:
-        sock.connect(address)
+        await sock.connect_async(address)
 
     async def create_connection(
         self, protocol_factory: Any, host: Any = None, port: Any = None, *, sock: Any = None, **options: Any
     ) -> Any:
         """Connect to a simulated service. TLS options are ignored."""
-        return open_transport(self, protocol_factory(), sock or sockets.connect(host, port))
+        return open_transport(self, protocol_factory(), sock or await sockets.connect(host, port))
 
     def is_running(self) -> bool:
         return self._running
