@@ -15,7 +15,8 @@ from tests.support.forking_cluster import forking_cluster
 from tests.support.pages import DOCS, code_blocks, file_name, matches, start
 
 BLOCKS = code_blocks((DOCS / "getting-started.md").read_text(encoding="utf-8"))
-COMMANDS = [line for kind, text in BLOCKS if kind == "sh" for line in text.splitlines()]
+OPERATIONS = code_blocks((DOCS / "operations.md").read_text(encoding="utf-8"))
+COMMANDS = [line for kind, text in BLOCKS + OPERATIONS if kind == "sh" for line in text.splitlines()]
 OUTPUTS = {
     command.strip(): output
     for (kind, command), (next_kind, output) in zip(BLOCKS, BLOCKS[1:], strict=False)
@@ -85,7 +86,7 @@ def test_batch_has_the_same_output_when_a_worker_is_killed(folder: Path, running
 
 @pytest.mark.long
 def test_a_second_supervisor_joins_the_cluster(folder: Path) -> None:
-    """The section on a second machine, with loopback in place of the first machine's address."""
+    """The section of docs/operations.md on a second machine, with loopback in place of the first machine's address."""
     assert "palm registry --host 10.0.0.1" in COMMANDS
     with cluster() as running:
         assert running.registry is not None

@@ -83,7 +83,6 @@ TOPICS = {
 """The pages of names, by their file's name. Exceptions that are not listed are added to "errors"."""
 
 RULES = {
-    "Calls and functions": "payload-types pydantic",
     "Tasks": "task-rules django-rules",
     "Named jobs": "named-job-rules sql-and-kafka stream-rules",
     "Files": "file-formats file-jobs table-functions direct-job-rules",
