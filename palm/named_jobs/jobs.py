@@ -214,7 +214,7 @@ class NamedJobs:
         Raises:
             NoSuchJob: There is no job with this name.
 
-        See docs/reference/named-job-rules.md#retrying-a-reduction for the exact rules.
+        See docs/named-jobs.md#retrying-a-reduction for the exact rules.
         """
         return int(self._shield(lambda: self._retry(name, late)))
 

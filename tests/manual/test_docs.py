@@ -118,7 +118,7 @@ RUN = [
     "functions",
     "payloads",
     "middleware",
-    "durable-jobs",
+    "named-jobs",
     "tasks",
     "clients",
     "store",

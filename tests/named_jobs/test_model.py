@@ -73,7 +73,7 @@ class Collect:
         self.results: set[tuple[str, str]] = set()
 
     def write(self, output) -> None:
-        # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same ids."
+        # Limit in docs/named-jobs.md: "A write that is repeated after a crash has the same results and the same ids."
         self.results.update((id, as_row(json.loads(payload))["part"]) for id, payload in output)
 
 
@@ -229,7 +229,7 @@ class Example:
                 excuses.append(round_trips_s(self.sim, 100))  # closed windows are committed before further messages
                 assert times[-1] - since_s <= commit_within_s + sum(excuses), "work that has arrived is done"
         assert all(len(threads) <= 1 for threads in SEEN[0].generator_threads), "a generator stays on one thread"
-        # Limit in docs/durable-jobs.md: "A restart repeats the messages that were in flight, and those whose results
+        # Limit in docs/named-jobs.md: "A restart repeats the messages that were in flight, and those whose results
         # had arrived but were not yet committed (about the last 25 ms of results)."
         if not job.faults:
             assert set(SEEN[0].calls.values()) <= {1}, "no function runs twice without a fault"

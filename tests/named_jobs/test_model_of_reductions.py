@@ -65,7 +65,7 @@ def test_each_run_reduces_the_messages_that_succeed_in_it(seed: int) -> None:
             assert supervisor.wait_until(lambda supervisor=supervisor: not supervisor.is_running)
             if held and not job.rejects:
                 reach("a rejected result is written again")
-            # Limit in docs/durable-jobs.md: "After `retry`, a reduction covers only the retried messages, so a sink
+            # Limit in docs/named-jobs.md: "After `retry`, a reduction covers only the retried messages, so a sink
             # that appends gets a second total for their keys."
             if succeeded := sorted(pending - job.failing):
                 if written:

@@ -162,7 +162,7 @@ class Sink(palm.Connector):
         if self._is_rejected(output):
             raise ResultRejected("no")
         with self._job.supervisor.step("write"):
-            # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same
+            # Limit in docs/named-jobs.md: "A write that is repeated after a crash has the same results and the same
             # ids."
             if output.id in self.outputs:
                 reach("an output is repeated")
@@ -380,7 +380,7 @@ class Job:
         outcomes = list(map(self._fields_of, jobs.outcomes(self.name)))
         assert list(map(self._fields_of, jobs.failures(self.name))) == [one for one in expected if one[-1]]
         if self.prunes:
-            # Limit in docs/durable-jobs.md: "`keep=SECONDS` makes a running job delete successful outcomes after that
+            # Limit in docs/named-jobs.md: "`keep=SECONDS` makes a running job delete successful outcomes after that
             # time."
             expected = [one for one in expected if one[-1] or one in outcomes]
         assert outcomes == expected
@@ -395,7 +395,7 @@ class Job:
         for message, payload, *envelope in calls:
             assert payload == (message.payload if isinstance(message.payload, str) else message.sequence)
             assert envelope == [self.id_of(message), message.record, self.options["headers"], self.options["session"]]
-        # Limit in docs/durable-jobs.md: "A restart repeats the messages that were in flight, and those whose results
+        # Limit in docs/named-jobs.md: "A restart repeats the messages that were in flight, and those whose results
         # had arrived but were not yet committed (about the last 25 ms of results)."
         if not self.supervisor.has_had_fault:
             sent = [message.sequence for message in messages if message.fate != "unreadable"]

@@ -199,7 +199,7 @@ def check_example(seed: int) -> None:
 
         example.raised = None
         example.repair_and_retry()
-        # Limit in docs/durable-jobs.md: "After `retry`, a reduction covers only the retried messages, so a sink that
+        # Limit in docs/named-jobs.md: "After `retry`, a reduction covers only the retried messages, so a sink that
         # appends gets a second total for their keys."
         totals = [*after.items(), *([] if is_refused else second.items())]
         example.check_totals(totals, set(), "a retry completes the failed keys, and replaces no total")

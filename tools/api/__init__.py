@@ -1,7 +1,7 @@
 """Generate docs/api.md, and the pages of docs/reference that list names and commands: `python -m tools.api`.
 
 Docstrings are in Google style: a summary, paragraphs, then sections such as `Args:`, `Returns:` and `Raises:`. A path
-such as docs/reference/journal.md#sqlite in a docstring becomes a link. A test fails if a page is out of date.
+such as docs/journal.md#sqlite in a docstring becomes a link. A test fails if a page is out of date.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ TOPICS = {
         "middleware ServerCall ClientCall otel.configure otel.instrument otel.uninstrument",
     ),
     "tasks": Topic("Task API", "tasks", "Task AsyncTask TaskInfo TaskTry Schedule"),
-    "named-jobs": Topic("Named job API", "durable-jobs", "Run NamedJobs JobInfo"),
+    "named-jobs": Topic("Named job API", "named-jobs", "Run NamedJobs JobInfo"),
     "connectors": Topic(
         "Source and sink API",
         "sources-and-sinks",
@@ -84,9 +84,9 @@ TOPICS = {
 
 RULES = {
     "Tasks": "task-rules django-rules",
-    "Named jobs": "named-job-rules sql-and-kafka stream-rules",
+    "Named jobs": "sql-and-kafka stream-rules",
     "Files": "file-formats file-jobs table-functions direct-job-rules",
-    "Production": "journal processes stops status gateway known-limits",
+    "Production": "processes stops status gateway known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }
 """The hand-written pages of docs/reference, as the index groups them."""

@@ -137,7 +137,7 @@ class Sink(palm.Connector):
     def write(self, output: palm.Output) -> None:
         rows = self._rows_of(output)
         with self._stream.supervisor.step("write"):
-            # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same
+            # Limit in docs/named-jobs.md: "A write that is repeated after a crash has the same results and the same
             # ids."
             self._rows += [row for row in rows if row[:2] not in [known[:2] for known in self._rows]]
 

@@ -83,7 +83,7 @@ def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
         client = sim.client()
         sim.at(kill_at, lambda: sim.crash(client))
         run = client.run("job", Topic([*schedule, (0, 0, 31)], partitions=4), "count.add", into=sink)
-        # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same ids."
+        # Limit in docs/named-jobs.md: "A write that is repeated after a crash has the same results and the same ids."
         assert sorted(set(sink.windows)) == [(start, 6) for start in range(0, 50, 10)] and run.stream.late == 1
 
 
