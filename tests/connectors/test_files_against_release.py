@@ -125,7 +125,7 @@ def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tm
         else:
             # Limit in docs/sources-and-sinks.md: "Detection can misread a file, such as a single column whose name
             # contains `|`, so pass `delimiter` if you know it."
-            # Limit in docs/reference/file-formats.md: "If nothing in the file suggests decimal commas, `1.250` has a
+            # Limit in docs/sources-and-sinks.md: "If nothing in the file suggests decimal commas, `1.250` has a
             # decimal point, except in an `int` column, where it fails."
             assert new in (old, right)
 
@@ -160,7 +160,7 @@ def test_a_result_is_written_as_before_or_corrected(call_released, tmp_path_fact
         assert sorted(new.read_bytes().splitlines()) == sorted(old.read_bytes().splitlines())
     columns = (pyarrow.parquet.read_table(paths[2]).sort_by("id")["x"].to_pylist() for paths in (before, now))
     for old, new, right in zip(*columns, values, strict=True):
-        # Limit in docs/reference/file-formats.md: "A column without a known type is text if its first values differ in
+        # Limit in docs/sources-and-sinks.md: "A column without a known type is text if its first values differ in
         # type."
         assert new in (old, right)
 

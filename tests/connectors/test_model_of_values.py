@@ -203,8 +203,8 @@ def stored_values(folder, column, shape):
 
 
 def parse_text(column, text):
-    # Limit in docs/reference/file-formats.md: "If those need more than 38 digits, the column is text."
-    # Limit in docs/reference/sql-and-kafka.md: "Durations with nanoseconds make a new Parquet column text."
+    # Limit in docs/sources-and-sinks.md: "If those need more than 38 digits, the column is text."
+    # Limit in docs/sources-and-sinks.md: "Durations with nanoseconds make a new Parquet column text."
     assert column.hint in (int, Decimal) or column is COLUMNS["duration in ns"], f"the column has become text: {text}"
     if text is None:
         return None

@@ -226,7 +226,7 @@ def test_untyped_results_are_read_unchanged_or_fail(tmp_path_factory, cells, bro
         columns = (pyarrow.parquet.read_table(file).to_pylist() for file in files)
         first = next(filter(None, ([row["id"] for row in one if row.get(name) is not None] for one in columns)), [])
         shapes = {json.dumps(rows[id][name]).translate(str.maketrans("", "", "0123456789.")) for id in first}
-        # Limit in docs/reference/file-formats.md: "A column without a known type is text if its first values differ in
+        # Limit in docs/sources-and-sinks.md: "A column without a known type is text if its first values differ in
         # type."
         if len(shapes) > 1 and any(isinstance(row.get(name), str) for row in read_with_duckdb(folder, MERGED)):
             expected = [row | {name: as_text(row[name])} if name in row else row for row in expected]

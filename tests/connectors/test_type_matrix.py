@@ -258,7 +258,7 @@ def check_table(source, function, table, client, postgres, topics, tmp_path):
             is_text = column in TEXT_COLUMNS[sink] or is_untyped or (sink == "parquet" and "document" in column)
             arrived = parse(column, row[column]) if is_text else row[column]
             if (sink, column) == ("parquet", "document") and not is_hinted and isinstance(row[column], dict):
-                # Limit in docs/reference/file-formats.md: "Nested objects without a hint are records like the rows
+                # Limit in docs/sources-and-sinks.md: "Nested objects without a hint are records like the rows
                 # themselves, so a key that only other objects have is NULL."
                 value = dict.fromkeys(arrived) | value
             assert type(arrived) is type(value), (sink, column, arrived)

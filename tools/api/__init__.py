@@ -84,8 +84,8 @@ TOPICS = {
 
 RULES = {
     "Tasks": "task-rules django-rules",
-    "Named jobs": "sql-and-kafka stream-rules",
-    "Files": "file-formats file-jobs table-functions direct-job-rules",
+    "Named jobs": "stream-rules",
+    "Files": "file-jobs table-functions direct-job-rules",
     "Production": "processes stops status gateway known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }

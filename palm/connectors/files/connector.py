@@ -93,7 +93,7 @@ class Files(FileConnector):
         orders = Files("s3://shop/orders/*.csv.gz")
         client.run("sales", orders, "sales.convert", into=Files("sales/{id}.parquet"))
 
-    See docs/reference/file-formats.md for CSV and Parquet, docs/reference/file-jobs.md for globs, chunks, incremental
+    See docs/sources-and-sinks.md for CSV and Parquet, docs/reference/file-jobs.md for globs, chunks, incremental
     jobs, replacing and partitions, and docs/reference/table-functions.md for tables.
     """
 

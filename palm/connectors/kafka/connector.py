@@ -65,7 +65,7 @@ class Kafka(Connector):
     Example:
         client.run("sales", Kafka("kafka:9092", "orders"), "sales.convert", into=Kafka("kafka:9092", "sales"))
 
-    See docs/reference/sql-and-kafka.md#kafka-topics for retention, size limits and takeovers.
+    See docs/sources-and-sinks.md#kafka for retention, size limits and takeovers.
     """
 
     def __init__(

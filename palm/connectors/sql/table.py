@@ -58,7 +58,7 @@ class Table(Connector):
     Example:
         client.run("sales", Files("orders.csv"), "sales.convert", into=Table("sales", key="id"))
 
-    See docs/reference/sql-and-kafka.md#sql-tables for partial updates and rejected results.
+    See docs/sources-and-sinks.md#writing-a-table for partial updates and rejected results.
     """
 
     __module__ = "palm"  # the name in pickles, which every release can import
