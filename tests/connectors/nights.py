@@ -295,7 +295,7 @@ class Nights:
         assert all(files[path] == before[path] for path in files.keys() - added), "a file's rows have changed"
         self._has_deleted = bool(deleted)
         # A file that another job has deleted may come back under the same name.
-        # Limit in docs/nightly-jobs.md: "If a nightly run has crashed, complete it before you correct a day, because it
+        # Limit in docs/file-jobs.md: "If a nightly run has crashed, complete it before you correct a day, because it
         # would write its last rows again on top of the correction."
         job.published |= {path: files[path] for path in added}
         assert job.published_rows <= job.results, "a row is repeated or invented"

@@ -33,7 +33,7 @@ class History:
 
     def run_nightly(self) -> None:
         warnings = self.lake.run_nightly()
-        # Limit in docs/nightly-jobs.md: "PALM compares only the time of the run's oldest input, so it also warns if the
+        # Limit in docs/file-jobs.md: "PALM compares only the time of the run's oldest input, so it also warns if the
         # other job has read something else."
         may_warn = any(day in self.replaced_days for day, _ in self.waiting)
         self.loaded += self.waiting

@@ -506,7 +506,7 @@ def test_two_jobs_that_replace_a_folder_at_once_leave_at_least_one_whole_output(
             sim.complete(run_both(nights, clients, jobs, rng.uniform(0, 0.1)))
             rows = Counter((writer, id) for writer, id, *_ in nights.lake.query().elements())
         outputs = [Counter((job.writer, id) for id in range(6)) for job in jobs]
-        # Limit in docs/reference/file-jobs.md: "Two jobs that replace a folder at once may leave both outputs."
+        # Limit in docs/file-jobs.md: "Two jobs that replace a folder at once may leave both outputs."
         assert rows <= outputs[0] + outputs[1] and any(output <= rows for output in outputs)
         reach("both outputs stay" if rows.total() == 12 else "one output stays")
 

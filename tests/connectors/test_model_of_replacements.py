@@ -161,7 +161,7 @@ def crash_at_each_step(process: Process, root: object, is_partitioned: bool, is_
         for action in write, job.finish:
             if job.is_killed_in(action, steps):
                 was_killed = True
-                # Limit in docs/reference/file-jobs.md: "Readers can see both versions in between, and after a crash
+                # Limit in docs/file-jobs.md: "Readers can see both versions in between, and after a crash
                 # until the next run."
                 assert folder.rows() >= old.keys() or folder.rows() >= kept | job.rows.keys()
                 job.open()
@@ -254,12 +254,12 @@ def overlap_jobs(process: Process, folder: Folder, rng: Random) -> None:
             assert all(len(copied & job.rows.keys()) <= 1 for job in jobs), "more copies than requests at once"
             half_moved |= copied
     written = {number: day for job in jobs for number, day in job.rows.items()}
-    # Limit in docs/nightly-jobs.md: "If a nightly run has crashed, complete it before you correct a day, because it
+    # Limit in docs/file-jobs.md: "If a nightly run has crashed, complete it before you correct a day, because it
     # would write its last rows again on top of the correction."
     assert folder.rows() - (deletable & half_moved) == written.keys() - deletable
     assert {written[number] for number in folder.rows()} == set(written.values()), "a day has lost every output"
     if not folder.is_partitioned and sum(not folder.rows().isdisjoint(job.rows) for job in jobs) > 1:
-        # Limit in docs/reference/file-jobs.md: "Two jobs that replace a folder at once may leave both outputs."
+        # Limit in docs/file-jobs.md: "Two jobs that replace a folder at once may leave both outputs."
         reach("both outputs stay")
 
 
@@ -317,7 +317,7 @@ def test_each_request_of_a_replacement_on_s3_fails_in_turn(s3, client: Client) -
         rows = [{"day": "a/b", "n": 4}, {"day": "[2]", "n": 5}]
         with suppress(ConnectorError):
             load("new", folder, rows)
-        # Limit in docs/reference/file-jobs.md: "Readers can see both versions in between, and after a crash until the
+        # Limit in docs/file-jobs.md: "Readers can see both versions in between, and after a crash until the
         # next run."
         assert rows_in(folder) >= old or rows_in(folder) >= new
         s3.refusal = lambda request: None

@@ -135,7 +135,7 @@ def test_output_is_exact_whatever_the_server_and_the_faults(direct, seed):
             except ConnectorError as error:
                 reach("a failed run")
                 assert "planted" in str(error)
-            # Limit in docs/reference/file-jobs.md: "Readers can see both versions in between, and after a crash until
+            # Limit in docs/file-jobs.md: "Readers can see both versions in between, and after a crash until
             # the next run."
             assert set(lake.numbers()) >= set(old) or set(lake.numbers()) >= set(expected)
         else:

@@ -113,7 +113,7 @@ RUN = [
     "streams",
     "sources-and-sinks",
     "direct-jobs",
-    "nightly-jobs",
+    "file-jobs",
     "servers",
     "functions",
     "payloads",
@@ -159,7 +159,7 @@ def test_examples_return_the_values_in_their_comments(name: str, caplog: pytest.
     written = run_examples(name, blocks(ROOT / "docs" / f"{name}.md", "python"))
     assert written == RECIPE_OUTPUTS.get(name, {})
     warnings = [record.getMessage() for record in caplog.records if record.name == "palm.client.data"]
-    announced = 1 if name == "nightly-jobs" else 0  # in the middle of its correction in two layers
+    announced = 1 if name == "file-jobs" else 0  # in the middle of its correction in two layers
     assert len(warnings) == announced, warnings
 
 

@@ -20,7 +20,7 @@ RECIPE_OUTPUTS = {
         "bills: bills": ["id,euros", "1,2.5", "3,1.0"],
         "totals: totals.jsonl": ['["ada",350]'],
     },
-    "nightly-jobs": {
+    "file-jobs": {
         "sales: lake": ["euros,day", "10.0,2026-12-29", "2.5,2026-12-29", "4.0,2026-12-30"],
         "sales-correction-1: lake": ["euros,day", "10.0,2026-12-29", "2.5,2026-12-29", "4.0,2026-12-30"],
         "silver: silver": ["euros,day", "10.0,2026-12-30", "12.5,2026-12-29", "3.125,2026-12-29", "5.0,2026-12-30"],

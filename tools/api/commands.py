@@ -29,7 +29,7 @@ RULES = {
     "gateway": "gateway.md",
     "registry": "processes.md#the-development-registry",
     "call": "../clients.md",
-    "job": "../named-jobs.md#standard-input-and-output-of-palm-job ../sources-and-sinks.md file-jobs.md",
+    "job": "../named-jobs.md#standard-input-and-output-of-palm-job ../sources-and-sinks.md ../file-jobs.md",
     "tasks": "task-rules.md",
     "jobs": "../named-jobs.md status.md#keyed-streams-in-palm-jobs-show",
     "ps": "status.md#instance-states-in-palm-ps",

@@ -58,7 +58,7 @@ class Files(FileConnector):
         chunk: Send up to this many records in each message, as a small file of the same format. If `chunk` is set,
             files with an unknown suffix are split into lines instead of being read whole. A function whose parameter is
             a table gets tables instead, of 2,048 rows by default. A chunk of large records ends early: see
-            docs/reference/file-jobs.md#chunk-size.
+            docs/file-jobs.md#chunks.
         encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
@@ -93,7 +93,7 @@ class Files(FileConnector):
         orders = Files("s3://shop/orders/*.csv.gz")
         client.run("sales", orders, "sales.convert", into=Files("sales/{id}.parquet"))
 
-    See docs/sources-and-sinks.md for CSV and Parquet, docs/reference/file-jobs.md for globs, chunks, incremental
+    See docs/sources-and-sinks.md for CSV and Parquet, docs/file-jobs.md#rules for globs, chunks, incremental
     jobs, replacing and partitions, and docs/reference/table-functions.md for tables.
     """
 

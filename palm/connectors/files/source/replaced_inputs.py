@@ -20,7 +20,7 @@ from palm.ports.journal import Transaction
 _LAST_FILE_ID = re.compile(f".*{FILE_ID}", re.DOTALL)
 _CONSEQUENCE = (
     "this job's output gets both versions of the rows: after this run, replace the affected output in a separate job "
-    "(see docs/nightly-jobs.md#correcting-a-day-in-two-layers)"
+    "(see docs/file-jobs.md#correcting-a-day-in-two-layers)"
 )
 
 
