@@ -85,7 +85,7 @@ TOPICS = {
 RULES = {
     "Tasks": "task-rules django-rules",
     "Named jobs": "stream-rules",
-    "Files": "table-functions direct-job-rules",
+    "Files": "table-functions",
     "Production": "processes stops status gateway known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }
