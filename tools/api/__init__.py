@@ -85,7 +85,6 @@ TOPICS = {
 RULES = {
     "Tasks": "task-rules django-rules",
     "Named jobs": "stream-rules",
-    "Files": "table-functions",
     "Production": "processes stops status gateway known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }

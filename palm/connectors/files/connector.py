@@ -94,7 +94,7 @@ class Files(FileConnector):
         client.run("sales", orders, "sales.convert", into=Files("sales/{id}.parquet"))
 
     See docs/sources-and-sinks.md for CSV and Parquet, docs/file-jobs.md#rules for globs, chunks, incremental
-    jobs, replacing and partitions, and docs/reference/table-functions.md for tables.
+    jobs, replacing and partitions, and docs/tables.md#rules for tables.
     """
 
     _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"
