@@ -51,7 +51,7 @@ class Window:
     Example:
         window = Window(60, step=10, late=5, idle=30)
 
-    See docs/reference/stream-rules.md#watermarks-and-idle-sources for the details of `idle`.
+    See docs/streams.md#idle-partitions for the details of `idle`.
     """
 
     size: float

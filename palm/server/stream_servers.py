@@ -33,7 +33,7 @@ class KeyedServer(RegisteredServer):
                 balance = (balance or 0) + payment.cents
                 return balance, payment.account if balance < 0 else None
 
-    See docs/reference/stream-rules.md#keyed-servers for options, encodings, limits and failures.
+    See docs/streams.md for options, encodings, limits and failures.
     """
 
     kind = "KeyedServer"
@@ -83,7 +83,7 @@ class TimedServer(KeyedServer):
             def on_due(self, visit: Visit) -> tuple[None, Visit]:
                 return None, visit
 
-    See docs/reference/stream-rules.md#timed-servers for order, failures, and servers without `time`.
+    See docs/streams.md for order, failures, and servers without `time`.
     """
 
     kind = "TimedServer"
@@ -163,7 +163,7 @@ class WindowedServer(RegisteredServer):
             def add(self, one: Hit, other: Hit) -> Hit:
                 return Hit(one.at, one.count + other.count)
 
-    See docs/reference/stream-rules.md#windows for the order of results, and for replays.
+    See docs/streams.md#results-of-windows for the order of results, and for replays.
     """
 
     kind = "WindowedServer"

@@ -84,7 +84,6 @@ TOPICS = {
 
 RULES = {
     "Tasks": "task-rules django-rules",
-    "Named jobs": "stream-rules",
     "Production": "processes stops status gateway known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }

@@ -93,8 +93,8 @@ class Files(FileConnector):
         orders = Files("s3://shop/orders/*.csv.gz")
         client.run("sales", orders, "sales.convert", into=Files("sales/{id}.parquet"))
 
-    See docs/sources-and-sinks.md for CSV and Parquet, docs/file-jobs.md#rules for globs, chunks, incremental
-    jobs, replacing and partitions, and docs/tables.md#rules for tables.
+    See docs/sources-and-sinks.md for CSV and Parquet, docs/file-jobs.md for globs, chunks, incremental jobs, replacing
+    and partitions, and docs/tables.md for tables.
     """
 
     _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"

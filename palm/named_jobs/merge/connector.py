@@ -55,7 +55,7 @@ class Merge(Connector):
     Example:
         client.run("paid", Merge(ride=Kafka("kafka:9092", "rides"), fare=Files("fares.csv")), "rides.join")
 
-    See docs/reference/stream-rules.md#quiet-sources-in-a-merge for how long a stage waits for a source.
+    See docs/streams.md#quiet-sources-in-a-merge for how long a stage waits for a source.
     """
 
     def __init__(self, /, **sources: Any) -> None:
