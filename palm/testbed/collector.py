@@ -28,6 +28,8 @@ class Collector:
         """The names of the servers whose functions call other servers. Injected network faults do not apply to calls
         made from inside a function.
         """
+        self.parent_instances: set[str] = set()
+        """The names of the instances that have started a child process."""
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder
@@ -70,6 +72,8 @@ class Collector:
                 self.ended.update(body)
             case "nested":
                 self.calling_servers.add(body)
+            case "parent":
+                self.parent_instances.add(body)
             case "ledgers":
                 self.ledgers |= body
             case "received":

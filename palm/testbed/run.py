@@ -32,9 +32,11 @@ from palm.testbed.etcd import RealEtcd, local_etcd
 from palm.testbed.executions import count_repeats
 from palm.testbed.instances import InstanceSlot
 from palm.testbed.isolated import IsolatedProcess, prepare_database
+from palm.testbed.partial_steps import describe_partial_steps
 from palm.testbed.scale import expand_chaos, scaled
 from palm.testbed.services.fakes import check_with_fakes, serve_fakes
 from palm.testbed.services.services import RealServices, check_installed
+from palm.testbed.task_wait import wait_for_tasks
 from palm.testbed.testbed import COMMAND, RealTestbed
 
 POLL_INTERVAL_S = 0.05
@@ -131,7 +133,7 @@ def run_real(
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
         repeated=repeated,
-        notes=tuple(notes_of(checks)),
+        notes=(*testbed.notes, *notes_of(checks)),
         wall_s=time.perf_counter() - begin,
     )
 
@@ -165,7 +167,7 @@ async def _run_with_services(
             await fakes.call(serve_fakes, services.ports)
 
         testbed = make_testbed(services)
-        history = replace(await _run(scenario, testbed), mail=services.mail)
+        history = replace(await _run(scenario, testbed, variables.get(JOURNAL, "")), mail=services.mail)
 
         if fakes is not None:
             return testbed, history, await fakes.call(check_with_fakes, history)
@@ -174,7 +176,7 @@ async def _run_with_services(
         return testbed, history, None
 
 
-async def _run(scenario: Scenario, testbed: RealTestbed) -> History:
+async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> History:
     try:
         await testbed.open()
         script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, testbed.clock.seed)
@@ -182,7 +184,12 @@ async def _run(scenario: Scenario, testbed: RealTestbed) -> History:
         script.begin()
         await _run_phases(scenario, testbed, script)
         left_open = await testbed.left_open()
+        if journal_url and await wait_for_tasks(testbed, journal_url, scenario.clock.limit_ns):
+            # A task that has started during the wait, and is still running, would look like a leak.
+            still_open = await testbed.left_open()
+            left_open = still_open if left_open else []
         testbed.raise_if_failed()
+        testbed.notes += describe_partial_steps(scenario, script, testbed.collector)
         return _history(scenario, testbed, script, left_open)
     finally:
         await testbed.close()

@@ -15,7 +15,7 @@ from palm.core.kinds import traits_of
 from palm.core.message import Peer
 from palm.errors import NameTaken, RegistryError, StartFailed
 from palm.net.client_world import NetWorld
-from palm.ports.child import StartChild
+from palm.ports.child import Child, ChildConfig, Parent, StartChild
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
@@ -104,7 +104,7 @@ class ServerProcess:
             hooks=hooks_of(server),
             on_retire=self._start_drain,
             context=context,
-            start_child=self._child_starter(context),
+            start_child=partial(self._start_child, self._child_starter(context)),
             guarded_transport=host.transport if agent.scenario.can_be_secure else None,
         )
         bind(server, context)
@@ -128,6 +128,10 @@ class ServerProcess:
         return CountedDisk(
             base, config.server, on_commit=on_commit, on_failure=partial(agent.faults.add_hits, FAILED_COMMITS)
         )
+
+    def _start_child(self, start: StartChild, config: ChildConfig, parent: Parent) -> Child:
+        self._agent.channel.send(parent=self._agent.config.name)
+        return start(config, parent)
 
     def _child_starter(self, context: ProcessContext) -> StartChild:
         agent, config, block = self._agent, self._agent.config, self._block

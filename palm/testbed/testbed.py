@@ -76,6 +76,8 @@ class RealTestbed:
         self.sizes = {name: len(group) for name, group in self.instances.items()}
         self.refused: list[str] = []
         """The server instances that did not start, with the reasons."""
+        self.notes: list[str] = []
+        """Facts that limit what the run's verdict proves."""
         self._clients = [InstanceSlot("", 0, machine) for machine in client_machines(scenario)]
         self._failed = ""
         """The first error that invalidates the run, if any."""

@@ -1,0 +1,55 @@
+"""A real run names the steps that it has performed only in part."""
+
+from palm.cli.simulate.real import _show
+from palm.scenario.checks.verdict import Verdict
+from palm.scenario.scenario import load
+from palm.testbed.run import run_real
+from tests.support.real_runs import COMMAND, cheap_processes
+
+SERVERS = """
+import palm
+
+class Plain(palm.RegisteredServer):
+    def echo(self, payload):
+        return payload
+
+class Parent(palm.RegisteredServer):
+    @palm.function(process=True)
+    def echo(self, payload):
+        return payload
+"""
+SCENARIO = """
+palm: scenario/1
+name: partial
+about: Faults that real processes perform in part, and others.
+clock: {limit: 60s, settle: 10s}
+world:
+  hosts: {edge: , one: }
+  servers:
+    plain: {run: "servers.py:Plain", host: one}
+    parent: {run: "servers.py:Parent", host: one}
+load:
+  - {id: main, client: edge, route: [plain.echo, parent.echo], messages: {count: 10, payload: words}, rate: 10/s}
+script:
+  - {id: ntp, when: {event: delivered}, do: jump-clock, who: plain, by: -3s}
+  - {id: fast, after: {step: ntp}, do: drift, who: plain, ppm: 1000, for: 100ms}
+  - {id: whole, after: {step: ntp}, do: freeze, who: plain, for: 100ms}
+  - {id: half, after: {step: ntp}, do: freeze, who: parent, for: 100ms}
+expect:
+  finally: [{check: exactly-once, job: main}]
+"""
+
+
+def test_partial_steps_keep_the_verdict_and_get_a_note(tmp_path, capsys):
+    (tmp_path / "servers.py").write_text(SERVERS)
+    (file := tmp_path / "partial.yaml").write_text(SCENARIO)
+    with cheap_processes():
+        result = run_real(load(file), str(file), 1, command=COMMAND)
+    _show(result, file.name, 1)
+    assert result.verdict is Verdict.HOLDS
+    clocks = "changed only PALM's own clocks, and not those that your code reads: test those with --world sim"
+    assert [line for line in capsys.readouterr().out.splitlines() if line.startswith("note")] == [
+        f"note    step ntp: jump-clock {clocks}",
+        f"note    step fast: drift {clocks}",
+        "note    step half: freeze did not affect the child processes of parent[0]",
+    ]
