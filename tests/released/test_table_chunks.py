@@ -110,7 +110,7 @@ def test_chunks_have_the_bytes_of_the_release(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [RELEASE])
+@pytest.mark.parametrize("release", RELEASES[11:])
 @pytest.mark.parametrize("kind", ["direct", "ordinary"])
 def test_a_job_that_the_release_began_ends_as_its_own(
     released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
