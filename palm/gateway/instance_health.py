@@ -19,7 +19,7 @@ class HealthReports:
     ) -> None:
         self._engine = engine
         self._servers = servers
-        self._query = encode_monitoring(StatusQuery(number, 0))
+        self._query = encode_monitoring(StatusQuery(number, 0, wants_usage=False))
         self._reports = reports
         self._asked: set[Peer] = set()
         self._next_round_at = 0

@@ -43,6 +43,10 @@ class StatusQuery(Struct, tag="query"):
     number: int
     max_age_ms: int
     log_lines: int = 0
+    wants_usage: bool = True
+    """Whether to measure CPU time and memory, for which an instance lists all processes of its machine. Releases up to
+    0.13.0 ignore this, and always measure them.
+    """
 
 
 class FunctionDetails(Struct, omit_defaults=True):

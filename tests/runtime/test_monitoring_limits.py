@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from palm import RegisteredServer
 from palm.core.message import Peer
 from palm.core.route import parse_route
+from palm.gateway.instance_health import HealthReports
 from palm.runtime.client.counter_merger import MAX_ABSENT_SOURCES, CounterMerger, Reading
 from palm.runtime.client.observer import observe
 from palm.runtime.client.tally import Tally, length_of
@@ -68,6 +69,27 @@ def test_an_instance_drops_the_oldest_reports_to_keep_its_answer_in_one_frame() 
         clients = sim.client().operate(observe).clients
     kept = [peer for peer, view in clients.items() if view.record.name == "large"]
     assert kept == [f"client{number}" for number in range(50 - MAX_STORED_BYTES // len(record), 50)]
+
+
+def test_health_reports_do_not_make_an_instance_measure_its_usage() -> None:
+    """That lists all processes of the machine, and each gateway asks once a second."""
+    measured = []
+    with simulate(Echo, name="echo", seed=1) as sim:
+        client = sim.client()
+        client.call("echo.echo", b"")
+        sim.instance("echo[0]").serving.monitor._usage = lambda: measured.append(1)
+
+        async def ask_for_health(engine):
+            with engine.inbox.open_query() as (number, reports):
+                health = HealthReports(engine, ["echo"], number, reports)
+                while not health.have_all_reported():
+                    health.refresh()
+                    await engine.host.sleep(100_000_000)
+
+        client.operate(ask_for_health)
+        assert not measured
+        client.operate(observe)
+        assert measured
 
 
 @given(st.binary())
