@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 from palm.core.text.commands import LAUNCHERS
 from palm.process.terminal import say
@@ -75,8 +75,8 @@ def watch_for_changes(watched: WatchedFiles | None, on_change: Callable[[str], N
 
 
 def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
-    """Yield the paths of source files as they change. The generator ends when a watched symlink gets a new target,
-    because the caller must then watch different directories.
+    """Yield the paths of source files as they change. The generator ends when the caller must watch different
+    directories, as when a watched symlink gets a new target.
     """
     import watchfiles  # only a supervisor with --reload needs it
 
@@ -85,24 +85,42 @@ def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
     roots = [targets[folder] for folder in watched.folders]
     ignored = {*watchfiles.DefaultFilter.ignore_dirs, "site-packages"}
 
-    def is_source(change: watchfiles.Change, path: str) -> bool:
-        *folders, name = min((os.path.relpath(path, root) for root in roots), key=len).split(os.sep)
-        is_hidden = any(part.startswith(".") for part in (*folders, name))
-        return path in targets.values() or (name.endswith(SUFFIXES) and not is_hidden and ignored.isdisjoint(folders))
+    def is_skipped(name: str) -> bool:
+        return name.startswith(".") or name in ignored
 
-    option = "ignore_permission_denied"  # since watchfiles 0.20
-    options: dict[str, Any] = {option: True} if option in inspect.signature(watchfiles.watch).parameters else {}
-    for changes in watchfiles.watch(
-        *roots,
-        watch_filter=is_source,
-        step=QUIET_MS,
-        stop_event=stop,
-        rust_timeout=SYMLINK_POLL_MS,
-        yield_on_timeout=True,
-        **options,
-    ):
+    def is_source(path: str) -> bool:
+        *folders, name = min((os.path.relpath(path, root) for root in roots), key=len).split(os.sep)
+        return path in targets.values() or (name.endswith(SUFFIXES) and not any(map(is_skipped, (*folders, name))))
+
+    watch = partial(
+        watchfiles.watch, step=QUIET_MS, stop_event=stop, rust_timeout=SYMLINK_POLL_MS, yield_on_timeout=True
+    )
+
+    def batches() -> Iterator[set[tuple[watchfiles.Change, str]]]:
+        try:
+            yield from watch(*roots, watch_filter=lambda change, path: is_source(path))
+        except OSError:
+            # A recursive watch stops at the first unreadable folder, such as a database's, even if told to ignore it.
+            folders = _readable_folders(roots, is_skipped)
+            for changes in watch(*folders, watch_filter=None, recursive=False):
+                yield {(change, path) for change, path in changes if is_source(path)}
+                added = (path for change, path in changes if change is watchfiles.Change.added)
+                if any(os.path.isdir(path) and not is_skipped(os.path.basename(path)) for path in added):
+                    return
+
+    for changes in batches():
         if switched := [path for path, target in targets.items() if os.path.realpath(path) != target]:
             yield switched[0]
             return
         if changes:
             yield min(path for _, path in changes)
+
+
+def _readable_folders(roots: Sequence[str], is_skipped: Callable[[str], bool]) -> list[str]:
+    """Return the roots, and those folders below them that this process may read."""
+    found = dict.fromkeys(roots)
+    for root in roots:
+        for folder, subfolders, _ in os.walk(root):
+            found[folder] = None
+            subfolders[:] = [name for name in subfolders if not is_skipped(name)]
+    return list(found)

@@ -6,7 +6,9 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -361,6 +363,34 @@ def test_reload_notices_only_source_files(tmp_path: Path, suffix: str) -> None:
             assert next(_changes(watched_files(str(tmp_path), []), stop)) == str(paths[-1])
         finally:
             stop.set()
+
+
+EDITS_BESIDE_AN_UNREADABLE_FOLDER = """
+import asyncio, os, pathlib, watchfiles
+from palm.process.reload import watch_for_changes, watched_files
+
+async def main():
+    if os.geteuid() == 0:  # root can read every folder
+        os.chown(".", 65534, -1)
+        os.seteuid(65534)
+    for name in "a", "database", "z":
+        os.mkdir(name, 0 if name == "database" else 0o700)
+    seen = set()
+    with watch_for_changes(watched_files(os.getcwd(), []), seen.add):
+        for name in "server.py", "a/server.py", "z/server.py", "new/server.py":
+            path = pathlib.Path(name).absolute()
+            path.parent.mkdir(exist_ok=True)
+            while str(path) not in seen:
+                path.write_text("edited")
+                await asyncio.sleep(0.25)
+
+asyncio.run(main())
+"""
+
+
+def test_reload_notices_changes_beside_an_unreadable_folder() -> None:
+    with tempfile.TemporaryDirectory() as folder:  # another user cannot reach `tmp_path`
+        subprocess.run([sys.executable, "-c", EDITS_BESIDE_AN_UNREADABLE_FOLDER], cwd=folder, check=True, timeout=60)
 
 
 CONFIG_MAP = """
