@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import socket
 import threading
 import time
 import tracemalloc
@@ -35,6 +36,23 @@ async def main():
     client.job((b"%d" % number for number in range(300)), ["letters.{function}"], window=100)
     client.submit()
 asyncio.run(main())
+"""
+
+FORKS_IN_C = """
+import ctypes, os, sys
+from palm import Client
+
+client = Client(sys.argv[-1], timeout=20)
+client.connect()
+if not ctypes.PyDLL(None).fork():
+    for use in lambda: client.call("letters.echo", b"x"), lambda: list(client.map([b"x"], "letters.echo")):
+        try:
+            use()
+        except Exception as error:
+            print(error, flush=True)
+    print(Client(sys.argv[-1], timeout=20).call("letters.echo", b"a new client works"), flush=True)
+    os._exit(0)
+os.wait()
 """
 
 FORKS = """
@@ -285,3 +303,26 @@ def test_discarded_results_use_no_memory(letters: Cluster) -> None:
         finally:
             tracemalloc.stop()
     assert peak < 5_000_000
+
+
+@pytest.mark.parametrize("configured_by", ["nothing", "argument", "variable"])
+def test_error_says_that_no_server_runs_only_without_an_address(configured_by: str, monkeypatch) -> None:
+    with socket.socket() as reserved:  # bound but not listening, so it refuses connections
+        reserved.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+        monkeypatch.setattr("palm.client.connection.DEFAULT_ETCD", address)
+        monkeypatch.setenv("PALM_ETCD", address if configured_by == "variable" else "")
+        client = Client(address if configured_by == "argument" else None, timeout=0.2)
+        with pytest.raises(RegistryUnavailable) as caught, client:
+            list(client.map([b"x"], "letters.echo"))
+    advice = "no PALM server is running on this machine: start one with `palm run"
+    assert str(caught.value).startswith(advice if configured_by == "nothing" else "no etcd endpoint served")
+
+
+def test_fork_without_pythons_hooks_names_the_option_of_uwsgi(letters: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(FORKS_IN_C)
+    program = letters.start(script=str(script))
+    assert program.wait() == 0, program.output
+    assert program.output.count("with uWSGI, set lazy-apps") == 2, program.output
+    assert "a new client works" in program.output

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from palm import Client
 from palm.errors import AuthRefused
 from palm.net.etcd.registry import EtcdSettings
 from palm.ports.registry import Revision
@@ -187,6 +188,7 @@ async def test_certificates_in_windows_encodings_are_accepted(secure: Cluster, t
 # A user's program. It runs in its own process so that the test sees all of its stderr.
 _WRONG_CA = """
 import asyncio, sys, time
+from palm import Client
 from palm.errors import AuthRefused
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Revision
@@ -299,3 +301,14 @@ async def test_the_quota_is_read_over_tls(secure: Cluster) -> None:
     settings = secure.settings(cert=secure.certificates.client_cert, key=secure.certificates.client_key)
     async with opened(settings) as registry:
         assert (await registry.usage()).quota_bytes == 2 * 2**30
+
+
+@pytest.mark.parametrize(("argument", "variable"), [("", "secret"), ("secret", "wrong")])
+def test_client_takes_a_missing_password_from_the_environment(
+    guarded: Cluster, monkeypatch, argument, variable
+) -> None:
+    monkeypatch.setenv("PALM_ETCD_PASSWORD", variable)
+    with Client(guarded.endpoints, user="palm", password=argument) as client:
+        client.connect()
+    with pytest.raises(AuthRefused), Client(guarded.endpoints) as anonymous:
+        anonymous.connect()

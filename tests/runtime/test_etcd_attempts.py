@@ -66,7 +66,7 @@ def test_no_pause_exceeds_a_fifth_of_the_timeout() -> None:
 def test_only_a_write_may_have_been_applied(operation: str, is_write: bool, is_connected: bool) -> None:
     attempts = Attempts(operation, 5, lambda: 0)
     attempts.record_failure("db:2379", TIMED_OUT, is_connected=is_connected)
-    assert (" may have " in str(attempts.deadline_error(""))) == is_write
+    assert (" may have " in str(attempts.deadline_error(ClientSettings()))) == is_write
 
 
 @pytest.mark.parametrize(("operation", "cause"), [("Range", "bring the others back"), ("Txn", "may have been applied")])
@@ -76,7 +76,7 @@ def test_last_attempt_that_the_deadline_cuts_short_hides_no_cause(operation, cau
     attempts.record_failure("db:2379", classify("UNAVAILABLE", "etcdserver: no leader"), is_connected=True)
     now = 5
     attempts.record_failure("db:2379", TIMED_OUT, is_connected=True)
-    assert cause in str(attempts.deadline_error(""))
+    assert cause in str(attempts.deadline_error(ClientSettings()))
 
 
 @pytest.mark.parametrize(

@@ -51,6 +51,7 @@ class EtcdRegistry(EtcdClient):
             probe_s=settings.probe_s,
             page=settings.page,
             unavailable_advice=UNAVAILABLE_ADVICE,
+            is_default_address=settings.is_default_address,
         )
         super().__init__(settings.targets, self._dialer.dial, self._scheduler, client_settings)
 

@@ -21,6 +21,8 @@ class EtcdSettings:
     """
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
+    is_default_address: bool = False
+    """Whether the user has configured no address, and so relies on the development registry of `palm run`."""
     user: str = ""
     password: str = field(default="", repr=False)
     ca: str = ""

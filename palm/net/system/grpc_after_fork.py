@@ -31,10 +31,13 @@ class _ProcessState:
     lock = threading.Lock()
     adapter: type[EtcdRegistry] | None = None
     needs_copy = False
+    pid = os.getpid()
 
 
 def registry_adapter() -> type[EtcdRegistry]:
     """Return an `EtcdRegistry` class that works in this process, importing it on first use."""
+    if _ProcessState.pid != os.getpid():  # uWSGI forks without running Python's hooks
+        _reset_after_fork()
     with _ProcessState.lock:
         if _ProcessState.adapter is None:
             _ProcessState.adapter = _import_adapter_with_copy() if _ProcessState.needs_copy else _import_adapter()
@@ -89,6 +92,7 @@ def _reset_after_fork() -> None:
     _ProcessState.lock = threading.Lock()
     _ProcessState.adapter = None
     _ProcessState.needs_copy = LIBRARY in sys.modules
+    _ProcessState.pid = os.getpid()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from palm.errors import Indefinite, RegistryError, RegistryTimeout, RegistryUnavailable
+from palm.runtime.etcd.connection import ClientSettings
 from palm.runtime.etcd.failures import TIMED_OUT, Failure, Fate, TlsRejected, advice
 from palm.runtime.security.roles import advice_for_read, advice_for_write
 from palm.wire import etcd as wire
 
 _READS = (wire.RANGE.name, wire.STATUS.name, wire.MEMBER_LIST.name, wire.AUTHENTICATE.name)
+_NO_SERVER = (
+    "no PALM server is running on this machine: start one with `palm run server.py`, "
+    "or give the address of your cluster's etcd in PALM_ETCD or --etcd"
+)
 
 
 class Attempts:
@@ -67,14 +72,17 @@ class Attempts:
             f"{self._elapsed}; check its effect before repeating it"
         )
 
-    def deadline_error(self, unavailable_advice: str) -> RegistryError:
+    def deadline_error(self, settings: ClientSettings) -> RegistryError:
         caveat = ", and it may have been applied" if self.may_be_applied and self.operation not in _READS else ""
         details = f"{self.operation} within {self.total_ns / 1e9:.1f} s{caveat}: {self._summary}"
         if self._was_connected:
             return RegistryTimeout(f"etcd did not answer {details}; check its quorum, its disk and both machines' load")
+        problem = f"no etcd endpoint served {details}"
         if any("no leader" in failure.text for failure in self._by_endpoint.values()):
-            unavailable_advice = "too few etcd members are up for a quorum: bring the others back"
-        return RegistryUnavailable(f"no etcd endpoint served {details}; {unavailable_advice}")
+            return RegistryUnavailable(f"{problem}; too few etcd members are up for a quorum: bring the others back")
+        if settings.is_default_address:
+            return RegistryUnavailable(f"{_NO_SERVER} ({problem})")
+        return RegistryUnavailable(f"{problem}; {settings.unavailable_advice}")
 
     @property
     def _elapsed(self) -> str:

@@ -106,7 +106,7 @@ class Calls:
             if outcome.fate is Fate.REFUSED or not needs_token or authentications > MAX_AUTHENTICATIONS:
                 raise attempts.refusal_error(endpoint.name, outcome, request) from outcome.cause
             await self.tokens.get(attempts.deadline, stale=token)
-        raise attempts.deadline_error(self._settings.unavailable_advice)
+        raise attempts.deadline_error(self._settings)
 
     def _share_ns(self, total_ns: int) -> int:
         """Return the time limit of one attempt, given the timeout of the whole operation."""

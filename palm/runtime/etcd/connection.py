@@ -32,6 +32,8 @@ class ClientSettings:
     """
     unavailable_advice: str = ""
     """The advice that is appended to the error message when no etcd endpoint can be reached."""
+    is_default_address: bool = False
+    """Whether the endpoint is the one at which `palm run` starts a registry, because the user has configured none."""
 
 
 class Connection(Protocol):
