@@ -141,9 +141,10 @@ def integration(session: nox.Session) -> None:
 
 @nox.session(python="3.14")
 def cancellation(session: nox.Session) -> None:
-    """Test cancellation on the newest Python, because asyncio's rules for it change between versions."""
+    """Test cancellation and type hints on the newest Python, because their rules change between versions."""
     prepare(session)
     files = {str(path) for name in CANCELLATION_TESTS for path in Path("tests").rglob(f"test_{name}.py")}
+    files.add("tests/runtime/test_lazy_hints.py")
     session.run(*PYTEST, "--numprocesses=2", "-m", "not long", *sorted(files), *session.posargs)
 
 

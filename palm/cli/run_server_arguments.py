@@ -12,6 +12,7 @@ from typing import Any, Callable, Iterator, NamedTuple
 
 from palm.errors import BadRequest
 from palm.process.program import Program
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.server.servers import RegisteredServer
 
@@ -75,7 +76,7 @@ def _check_arguments(server: object, name: object, functions: object) -> None:
 
 
 def _has_required_parameters(function: object) -> bool:
-    parameters = inspect.signature(function).parameters.values()  # type: ignore[arg-type]  # it is a function
+    parameters = lazy_signature(function).parameters.values()  # type: ignore[arg-type]  # it is a function
     return any(
         parameter.default is parameter.empty and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         for parameter in parameters

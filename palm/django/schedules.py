@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import time
 from typing import Any, Callable, Mapping
 
@@ -11,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from palm.django.results import Call, task_at
 from palm.errors import did_you_mean
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.schedules import check_schedule_name, next_firing
@@ -46,7 +46,7 @@ def declared_schedule(
     """Import the task of a valid entry. Raises an exception if that fails, or the arguments do not fit."""
     call = Call(task_at(entry["task"]).using(backend=alias), list(entry.get("args", ())), entry.get("kwargs", {}))
     try:
-        signature = inspect.signature(call.task.func, follow_wrapped=False)
+        signature = lazy_signature(call.task.func, follow_wrapped=False)
         signature.bind(*[None] * call.task.takes_context, *call.args, **call.kwargs)
     except TypeError as error:
         raise ImproperlyConfigured(f"args and kwargs do not fit {entry['task']}: {error}") from None

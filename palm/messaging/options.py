@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from inspect import signature
 from typing import Any, Callable, Container, Literal, Mapping, TypedDict
 
 from msgspec import Struct
@@ -11,6 +10,7 @@ from msgspec import Struct
 from palm.core.limits import MAX_PRIORITY
 from palm.errors import BadRequest
 from palm.messaging.origin import Origin
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 
 MAX_LISTED = 1_000_000
 """The largest `limit` that `tasks` accepts."""
@@ -92,7 +92,7 @@ def accepted_options(method: Callable[..., Any], **options: Any) -> dict[str, An
 @lru_cache(maxsize=64)
 def _parameter_names(function: Callable[..., Any]) -> Container[str] | None:
     """Return None if the function accepts any keyword."""
-    parameters = signature(function).parameters
+    parameters = lazy_signature(function).parameters
     return None if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()) else parameters
 
 

@@ -18,7 +18,7 @@ from palm.core.text.names import check_name
 from palm.errors import BadRequest
 from palm.payloads.codecs import BadPayload, describe_hint, without_validators
 from palm.payloads.declared import StringForm, convert
-from palm.runtime.user_code.declarations.introspection import cached_codec, defining_class
+from palm.runtime.user_code.declarations.introspection import cached_codec, defining_class, lazy_signature
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import default_name, signature_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
@@ -80,7 +80,7 @@ class RemoteMethod:
         self.returns = self.signature.result._replace(type=without_validators(self.signature.result.type))
         """The type as which results are decoded. The server has already run the validators in the return hint."""
         receiver = self.signature.receiver
-        self._python_signature = inspect.signature(receiver)
+        self._python_signature = lazy_signature(receiver)
         self._parameters = parameters_of(receiver, self.name, "argument") if options_of(receiver).rpc else None
 
     def route(self, server: str | None = None) -> str:
@@ -197,4 +197,4 @@ def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
 
 def _without_self(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return `method` without the parameter `self` in its signature. Bound and static methods are unchanged."""
-    return MethodType(method, object()) if next(iter(inspect.signature(method).parameters), "") == "self" else method
+    return MethodType(method, object()) if next(iter(lazy_signature(method).parameters), "") == "self" else method

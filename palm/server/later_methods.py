@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import NoReturn
+
+from palm.runtime.user_code.declarations.introspection import annotated_names
 
 LATER_METHODS = frozenset(
     {"remote", "aremote", "enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "get_task", "aget_task"}
@@ -28,7 +29,5 @@ def prefer_own_attributes(server_class: type) -> None:
             continue
         if others:
             setattr(server_class, name, vars(others[0])[name])
-        else:
-            with suppress(NameError):  # Python 3.14 evaluates annotations here, and they may name later classes
-                if name in server_class.__annotations__:
-                    setattr(server_class, name, _NoDefault(name))
+        elif name in annotated_names(server_class):
+            setattr(server_class, name, _NoDefault(name))

@@ -17,6 +17,7 @@ from palm.payloads.codecs import remove_from_union, result_hint
 from palm.payloads.flat_types import JSON_CLASSES, Fields, dataclass_fields, fill_template, flat_fields
 from palm.payloads.pydantic.codec import wants_pydantic
 from palm.runtime.user_code.declarations.functions import Function
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import hints_of, parameters_of, payload_decoder
 
@@ -195,7 +196,7 @@ def _is_decorated(method: Function) -> bool:
 
 
 def _parameter_defaults(method: Function) -> dict[str, Any]:
-    parameters = inspect.signature(method).parameters.values()
+    parameters = lazy_signature(method).parameters.values()
     return {parameter.name: parameter.default for parameter in parameters if parameter.default is not parameter.empty}
 
 

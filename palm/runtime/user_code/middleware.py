@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from palm.core.message import Split, Status
 from palm.errors import ApplicationError, BadRequest, Forbidden
 from palm.runtime.user_code.declarations.decorated import runs_a_loop
-from palm.runtime.user_code.declarations.introspection import functions_behind, marked_methods
+from palm.runtime.user_code.declarations.introspection import functions_behind, lazy_signature, marked_methods
 from palm.runtime.user_code.declarations.options import is_async_def, options_of
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.runtime.user_code.results.routing import RefusedResult, ResultCollector, ResultRouter
@@ -132,7 +132,7 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
     for middleware_name, method in methods.items():
         subject = f"middleware {middleware_name!r} of class {type(server).__name__}"
         try:
-            inspect.signature(method).bind(None)
+            lazy_signature(method).bind(None)
         except TypeError as error:
             raise BadRequest(
                 f"{subject} must take one argument ({error}): def {middleware_name}(self, call)"

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import unquote, unquote_to_bytes
 
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.sim.services.service import LOOPBACK
 
 MAX_SHOWN_BYTES = 80
@@ -78,7 +79,7 @@ def is_asgi(app: Application) -> bool:
 
 
 def signature_of(app: Application) -> inspect.Signature:
-    return inspect.signature(_called(app))
+    return lazy_signature(_called(app))
 
 
 def _called(app: Any) -> Application:

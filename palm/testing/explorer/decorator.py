@@ -10,6 +10,7 @@ from functools import partial, wraps
 from typing import Any, overload
 
 from palm.errors import BadRequest, did_you_mean
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.testing.explorer import examples
 from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, FailedRun, Options
 from palm.testing.explorer.session import Session, WeakTestWarning
@@ -106,7 +107,7 @@ def explore(
 
 
 def _decorate(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
-    signature = inspect.signature(test)
+    signature = lazy_signature(test)
     if examples.is_given_test(test):
         wrapper = _wrap_given_test(test, options, sim_options)
     else:
@@ -120,7 +121,7 @@ def _decorate(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Ca
 def _wrap_given_test(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
     """Apply `explore` inside a test's `@given` wrapper, so that each Hypothesis example is explored separately."""
     test.hypothesis.inner_test = _wrap_test(test.hypothesis.inner_test, options, sim_options, has_sim=True)
-    placeholder = {"sim": None} if "sim" in inspect.signature(test).parameters else {}
+    placeholder = {"sim": None} if "sim" in lazy_signature(test).parameters else {}
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -135,12 +136,12 @@ def _wrap_given_test(test: Any, options: Options, sim_options: Mapping[str, Any]
 def _wrap_test(
     test: Test, options: Options, sim_options: Mapping[str, Any], *, has_sim: bool = False
 ) -> Callable[..., None]:
-    signature = inspect.signature(test)
+    signature = lazy_signature(test)
     outer = signature.replace(
         parameters=[parameter for parameter in signature.parameters.values() if has_sim or parameter.name != "sim"]
     )
     own_session = Session()
-    wrapper_signature = inspect.signature(test, follow_wrapped=False)
+    wrapper_signature = lazy_signature(test, follow_wrapped=False)
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:

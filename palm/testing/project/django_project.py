@@ -18,6 +18,7 @@ import msgspec
 
 from palm.errors import BadRequest
 from palm.journal import sqlite as sqlite_journal
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.rpc import rpc
 from palm.sim.libraries.django.project import close_django_connections, is_installed, is_set_up, migrate
 from palm.sim.libraries.django.tasks import MODULES as TASK_MODULES
@@ -61,7 +62,7 @@ def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
 
 def _as_method(task: Any) -> Callable[..., Any]:
     """Return an `rpc` method that runs a task with its own retries, as a worker does."""
-    parameters = list(inspect.signature(task.func).parameters.values())[bool(task.takes_context) :]
+    parameters = list(lazy_signature(task.func).parameters.values())[bool(task.takes_context) :]
     named = [
         parameter for parameter in parameters if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]

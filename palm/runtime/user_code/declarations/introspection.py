@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import gc
 import inspect
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache, reduce
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
@@ -16,17 +17,37 @@ from typing import Any, get_type_hints
 from palm.payloads.codecs import CodecName, Role, ValueCodec, codec_of
 from palm.payloads.lost_types import OnConverted
 
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
 MAX_CACHED_METHODS = 256
 
 MAX_WRAPPED_OBJECTS = 1_000
 """How many callables are searched for a wrapped method. A class attribute may be a large object, such as a model."""
 
 
+def lazy_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the result of `inspect.signature`, even if a hint names a class that is not defined yet.
+
+    From Python 3.14, such a hint needs no quotes, and reading a signature evaluates it.
+    """
+    if sys.version_info >= (3, 14):
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def annotated_names(owner: type) -> Collection[str]:
+    """Return the names that a class's body annotates, even if a hint names a class that is not defined yet."""
+    if sys.version_info >= (3, 14):
+        return get_annotations(owner, format=Format.FORWARDREF)
+    return owner.__annotations__
+
+
 def call_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the result of `inspect.signature`."""
+    """Return the result of `lazy_signature`."""
     if type(function) is MethodType and type(function.__func__) is FunctionType:
         return _method_signature(function.__func__)
-    return inspect.signature(function)
+    return lazy_signature(function)
 
 
 def resolved_hints(function: Callable[..., Any]) -> Mapping[str, Any]:
@@ -72,10 +93,15 @@ def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
     """
     return {
         name: getattr(function, attribute)
-        for base in reversed(type(server).__mro__[:-1])  # without `object`
+        for base in reversed(class_of(server).__mro__[:-1])  # without `object`
         for name, function in _functions_in(base)
         if hasattr(function, attribute)
     }
+
+
+def class_of(server: object) -> type:
+    """Return the class of a server object, or `server` itself if it is a class."""
+    return server if isinstance(server, type) else type(server)
 
 
 def functions_behind(owner: type, name: str) -> list[FunctionType]:
@@ -145,7 +171,7 @@ def _codec(
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
 def _method_signature(function: FunctionType) -> inspect.Signature:
-    return inspect.signature(MethodType(function, object()))
+    return lazy_signature(MethodType(function, object()))
 
 
 _method_hints = lru_cache(maxsize=MAX_CACHED_METHODS)(_hints)

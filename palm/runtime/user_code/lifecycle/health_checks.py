@@ -12,7 +12,7 @@ from palm.ports.host import Executor, Host, Timer
 from palm.runtime.health import InstanceHealth
 from palm.runtime.logs.ring import LogRing
 from palm.runtime.polling import wait_until
-from palm.runtime.user_code.declarations.introspection import marked_methods
+from palm.runtime.user_code.declarations.introspection import lazy_signature, marked_methods
 from palm.runtime.user_code.declarations.options import nanoseconds
 from palm.runtime.user_code.lifecycle.method_calls import call_method
 
@@ -78,6 +78,10 @@ def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: 
     return decorate if method is None else decorate(method)
 
 
+def health_check_names(server: object) -> list[str]:
+    return list(marked_methods(server, _ATTRIBUTE))
+
+
 def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
     """Return the server's health checks, including inherited ones. Raises BadRequest if a health check takes arguments.
 
@@ -88,7 +92,7 @@ def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
     checks = tuple(HealthCheck(name, getattr(server, name), *options[name]) for name in options)
     for check in checks:
         try:
-            inspect.signature(check.method).bind()
+            lazy_signature(check.method).bind()
         except TypeError as error:
             raise BadRequest(
                 f"health check {check.name!r} of class {type(server).__name__} must take no arguments ({error}): "

@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import Any
 
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.sim.libraries import asyncpg, psycopg, psycopg2, sqlite
 from palm.sim.libraries.sqlalchemy import engines, orm
 from palm.sim.libraries.wrappers import Opener, loaded_class
@@ -109,7 +110,7 @@ class StandIns:
 
     def with_own_rows(self, override: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a FastAPI override such as `lambda: user`, so that each request loads that row for itself."""
-        is_plain = inspect.isfunction(override) and not inspect.signature(override).parameters
+        is_plain = inspect.isfunction(override) and not lazy_signature(override).parameters
         is_generator = inspect.isgeneratorfunction(override) or inspect.isasyncgenfunction(override)
         if not is_plain or is_generator or "sqlalchemy.orm" not in sys.modules:
             return override
