@@ -111,6 +111,13 @@ class DjangoJournal:
         with confirming(self._confirm, read_only), self._atomic(read_only):
             yield self
 
+    def on_commit(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the caller's `atomic` block has committed, or now if there is none."""
+        if self._connection.in_atomic_block:
+            transaction.on_commit(callback, self._alias)
+        else:
+            callback()
+
     @property
     def _is_in_transaction(self) -> bool:
         return bool(self._connection.in_atomic_block or not self._connection.get_autocommit())

@@ -198,16 +198,18 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
         left,
     )
     oldest_parents = {number: rest for number, *rest in sorted(rows, reverse=True)}
+    updates = []
     for number, (parent, parent_id, id, state) in sorted(oldest_parents.items()):
         cause = {"failed": "failed", "cancelled": "was cancelled"}.get(state, "does not exist")
         error = DependencyFailed(f"task {id!r} did not run, because task {parent_id!r} {cause}")
         error.task_id = parent_id
         # Locking the parent makes a concurrent replay wait, so that it finds this task failed and revives it.
-        tx.raw.defer(
+        sql = (
             f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL AND (? = 1 OR EXISTS (SELECT 1 "
-            f"FROM palm_tasks WHERE number = ? AND state IN ('failed', 'cancelled') {tx.skip_changing}))",
-            [*tx.failure_values(error), number, int(state is None), parent],
+            f"FROM palm_tasks WHERE number = ? AND state IN ('failed', 'cancelled') {tx.skip_changing}))"
         )
+        updates.append((sql, [*tx.failure_values(error), number, int(state is None), parent]))
+    tx.run(tx.end_with_errors(updates))
     if rows:
         tx.notify_finished(oldest_parents)
     return set(left)

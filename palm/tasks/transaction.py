@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
+from functools import partial
 from math import inf
+from operator import call
 from typing import Any, Collection, Iterator, Mapping, Sequence
 from zlib import crc32
 
@@ -14,6 +16,7 @@ from palm.ports.journal import Dialect, Journal, Row, Statement, Transaction
 from palm.tasks.notices import DUE, FINISHED_CHANNEL, READY, lane_tag, work_channel
 from palm.tasks.queries import Queries, Result, query
 from palm.tasks.records import Lane, encode_error
+from palm.tasks.task_log import FAILURE_COLUMNS, TaskFailure, task_log
 
 MAX_SWEEP_TASKS = 2_000
 """The maximum number of tasks that one statement of a background or bulk operation selects."""
@@ -24,6 +27,7 @@ GO_HOME = "server = COALESCE(first_server, server), first_server = NULL"
 """The SQL assignments that return a task from the server of a later stage to the first server of its route."""
 
 FAIL = f"state = ?, error = ?, finished_at = ?, due_at = ? + keep_s, {GO_HOME}"
+"""The SQL assignments that end a task with an error. Run them through `TaskTransaction.end_with_errors`."""
 
 _PREFER_INDEXES = (
     "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), "
@@ -37,6 +41,7 @@ class TaskTransaction:
     Attributes:
         now: The time at which the transaction began.
         notices: The server and text of each notice that the transaction has sent to dispatchers.
+        failures: The tasks that the transaction has ended with an error.
         skip_locked: The clause with which a query locks its rows, and skips those that others have locked.
         skip_changing: The same, but it does not skip a row that a caller's transaction holds because of `unique=`.
     """
@@ -48,6 +53,7 @@ class TaskTransaction:
         self.namespace = namespace
         self.now = time.time()
         self.notices: list[tuple[str, str]] = []
+        self.failures: list[TaskFailure] = []
         self._unsent: list[tuple[str, str]] = []
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
         self.skip_changing = "" if dialect == "sqlite" else "FOR NO KEY UPDATE SKIP LOCKED"
@@ -140,11 +146,22 @@ class TaskTransaction:
     def fail(self, errors: Mapping[int, PalmError]) -> None:
         """End each of the tasks with its error, unless it has finished. The keys are row numbers."""
         if errors:
-            self.raw.executemany(
-                f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL",
-                [(*self.failure_values(error), number) for number, error in sorted(errors.items())],
-            )
+            sql = f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL"
+            updates = [(sql, (*self.failure_values(error), number)) for number, error in sorted(errors.items())]
+            self.run(self.end_with_errors(updates))
             self.notify_finished(errors)
+
+    def end_with_errors(self, updates: Sequence[Statement]) -> Queries[None]:
+        """Run statements that apply `FAIL`, and add the tasks that they have changed to `failures`."""
+        if updates:
+            changed = yield [(f"{sql} RETURNING {FAILURE_COLUMNS}", values) for sql, values in updates]
+            self.failures += [TaskFailure._make(row) for rows in changed for row in rows]
+
+    def adopt_failures(self, unconfirmed: Sequence[TaskFailure]) -> None:
+        """Add to `failures` those of an earlier transaction that has committed, although it got no reply."""
+        sql = "SELECT number, finished_at FROM palm_tasks WHERE error IS NOT NULL AND number {numbers}"
+        stored = set(map(tuple, self.for_tasks(sql, [failure.number for failure in unconfirmed])))
+        self.failures += [failure for failure in unconfirmed if (failure.number, failure.finished_at) in stored]
 
     def failure_values(self, error: PalmError) -> tuple[object, ...]:
         """Return the parameters of `FAIL`."""
@@ -209,6 +226,10 @@ def task_transaction(
         tasks.prefer_indexes()
         yield tasks
         tasks.send_notifications()
+    if tasks.failures:
+        # Django's journal joins the caller's transaction, which has yet to commit.
+        on_commit = getattr(journal, "on_commit", call)
+        on_commit(partial(task_log().log_failures, tasks.failures))
 
 
 def first_column(rows: Sequence[Row]) -> list[int]:

@@ -133,6 +133,8 @@ class PlainTable:
         self.now = 0.0
         self.tasks: list[Task] = []
         self.paused: set[str] = set()
+        self.failures: list[str] = []
+        """The id of each task that has ended as failed, once for each time."""
         self.lanes_claimed_in_batches: set[tuple] = set()
         self.snooze_turns: Counter[tuple] = Counter()
         """For each lane, the claims of fresh tasks less the snoozed tasks that have overtaken others."""
@@ -196,6 +198,8 @@ class PlainTable:
         task.state = {None: "done", palm.JobCancelled: "cancelled"}.get(error, "failed")
         task.error, task.finished_at, task.visiting, task.is_blocked = error, self.now, None, False
         task.is_snoozed = False
+        if task.state == "failed":
+            self.failures.append(task.id)
 
     def record_try(self, task: Task, error: type, instance: str = "") -> None:
         task.tries.append(Try(self.now, instance or task.dispatcher, error, task.started_at))

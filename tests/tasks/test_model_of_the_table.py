@@ -7,12 +7,14 @@ share the journal, with the same ids, keys and servers. The other models of task
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count, product
+from logging.handlers import BufferingHandler
 from math import inf
 from random import Random
 
@@ -854,7 +856,21 @@ def expected_fields(task: Task) -> dict:
     }
 
 
+LOG = BufferingHandler(10**6)
+
+
+@pytest.fixture
+def collected_log(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Collect the lines of `palm.tasks` in `LOG`, without their rate limit."""
+    logger = logging.getLogger("palm.tasks")
+    monkeypatch.setattr("palm.tasks.task_log.MAX_LINES", inf)
+    logger.addHandler(LOG)
+    yield
+    logger.removeHandler(LOG)
+
+
 def run_example(journal: NotifyingJournal, seed: int) -> None:
+    LOG.flush()
     start_afresh(journal)
     rng = Random(seed)
     main, other = (Namespace(journal, name, rng) for name in "ab")
@@ -871,6 +887,10 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
         namespace.check()
     main.set_time(Clock.now)
     main.claim_the_rest()
+    main.check()
+    assert sorted(record.palm_task for record in LOG.buffer if "--namespace a " in record.getMessage()) == sorted(
+        main.plain.failures
+    )
 
 
 @pytest.mark.reaches(
@@ -901,13 +921,13 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     "a later stage finds its checkpoint",
     "an input has changed",
 )
-@pytest.mark.usefixtures("own_clock")
+@pytest.mark.usefixtures("own_clock", "collected_log")
 def test_table_is_a_plain_list() -> None:
     with closing(PooledJournal(MemoryDatabase())) as journal:
         random_examples(26)(lambda seed: run_example(NotifyingJournal(journal), seed))()
 
 
-@pytest.mark.usefixtures("own_clock")
+@pytest.mark.usefixtures("own_clock", "collected_log")
 @pytest.mark.long
 def test_table_in_postgresql_is_a_plain_list(postgres_url: str) -> None:
     with closing(open_journal(postgres_url)) as journal:

@@ -87,7 +87,8 @@ _RETRY = f"{_DELAY}, start_by = NULL, crashes = 0"
 _SNOOZE = f"not_before = ?, {_RETRY}, attempts = attempts - 1"
 """`not_before` gets the due time, by which `IS_SNOOZED` recognizes the task."""
 
-_CHANGES_AFTER_ERRORS = _FAIL_WHILE_RUNNING, _FAIL_AND_END_CLAIM, _RETRY, _SNOOZE, _DELAY
+_FINAL_CHANGES = _FAIL_WHILE_RUNNING, _FAIL_AND_END_CLAIM
+_CHANGES_AFTER_ERRORS = *_FINAL_CHANGES, _RETRY, _SNOOZE, _DELAY
 
 _Result = tuple[bytes, str, int, int]
 """A task's packed results, and the parameters of `_IS_CURRENT`."""
@@ -109,9 +110,9 @@ _START = (
 _STARTED = (
     "number, id, metadata, payload_form, COALESCE(resume_payload, payload), enqueued_at, "
     "CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
-    "key_limit, progress, progress_stage, progress_input, holder"
+    "key_limit, progress, progress_stage, progress_input, due_at, holder"
 )
-_NULLS_FOR_READY, _NULLS_FOR_STARTED = ", ".join(["NULL"] * 4), ", ".join(["NULL"] * 15)
+_NULLS_FOR_READY, _NULLS_FOR_STARTED = ", ".join(["NULL"] * 4), ", ".join(["NULL"] * 16)
 
 _IS_GONE = "NOT IN (SELECT id FROM palm_dispatchers)"
 _IS_ORPHAN = f"{_OF_SERVER} AND state = 'running' AND dispatcher {_IS_GONE}"
@@ -128,6 +129,8 @@ class Claims:
     def __init__(self, namespace: str, server: str, dispatcher: str) -> None:
         self.serial = 0
         """The serial number of the claims that are made next."""
+        self.not_done: set[int] = set()
+        """The tasks that the last call of `record` has left in another state than done."""
         self._server = server
         self._server_key = namespace, server
         self._dispatcher = dispatcher
@@ -325,10 +328,15 @@ class Claims:
                 unstarted.append(outcome.claim.claim_id)
         self._store_results(tx, last_stages)
         self._store_stages(tx, earlier_stages, owner_of)
-        self._store_errors(tx, failures)
+        final_errors = self._store_errors(tx, failures)
         self._store_undone(tx, unstarted)
 
-        to_settle, still_held = yield from self._announce(tx, {outcome.claim.number for outcome in outcomes})
+        announce = self._announce(tx, {outcome.claim.number for outcome in outcomes})
+        if final_errors:
+            _prepare_upload(tx, sum(map(length_hint, final_errors[0][1])))
+            _, (to_settle, still_held) = yield from together(tx.end_with_errors(final_errors), announce)
+        else:
+            to_settle, still_held = yield from announce
         if still_held:
             left_over = [outcome for outcome in outcomes if outcome.claim.claim_id in still_held]
             to_settle += self._end_left_over(tx, left_over)
@@ -348,6 +356,7 @@ class Claims:
             self._dispatcher,
         )
         tx.notify_waiting([waiting for _, _, *waiting in rows])
+        self.not_done = {number for _, _, number, _, state, *_ in rows if state != "done"}
         to_settle = []
         still_held = set()
         for is_watched, serial, number, _, state, *_ in rows:
@@ -426,7 +435,8 @@ class Claims:
             rows,
         )
 
-    def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> None:
+    def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> list[Statement]:
+        """Store the retries, and return the statements for the errors that are final."""
         rows_by_change: dict[str, list[Row]] = {change: [] for change in _CHANGES_AFTER_ERRORS}
         for outcome in outcomes:
             change, values = _change_after_error(tx, outcome)
@@ -437,8 +447,14 @@ class Claims:
             row = *values, _replay_from(outcome), entry, self._dispatcher, *outcome.claim.claim_id
             rows_by_change[change].append(row)
         shared = "replay_from = COALESCE(?, replay_from), history = history || ?"
+        final_errors: list[Statement] = []
         for change, rows in rows_by_change.items():
-            _update(tx, f"{change}, {shared} WHERE {_IS_CURRENT}", rows)
+            changes = f"{change}, {shared} WHERE {_IS_CURRENT}"
+            if change in _FINAL_CHANGES:
+                final_errors += [(f"UPDATE palm_tasks SET {changes}", row) for row in rows]
+            else:
+                _update(tx, changes, rows)
+        return final_errors
 
     def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
         """Commit an at-most-once stage that has finished after a cancellation, so that a replay does not repeat it."""

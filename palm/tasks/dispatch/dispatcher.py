@@ -48,9 +48,11 @@ from palm.journal.subscriptions import listener_may_share_limit, pause_listeners
 from palm.messaging.core import ClientCore
 from palm.ports.journal import Row, journal_timeout
 from palm.runtime.client.engine import ClientEngine
+from palm.runtime.logs.ring import RING
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks import blocking, notices
+from palm.tasks.dispatch.claim_log import log_started, log_succeeded
 from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.dispatch.held_claims import HeldClaims
 from palm.tasks.dispatch.hung_parents import HungParents
@@ -74,6 +76,7 @@ from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Roster
 from palm.tasks.schedules import correct_schedules
+from palm.tasks.task_log import TaskFailure, TaskLog, task_log
 from palm.tasks.transaction import TaskTransaction, task_transaction
 
 JOURNAL_TIMEOUT_S = 60.0
@@ -150,6 +153,8 @@ class Dispatcher:
         self._settler = Settler(self._server, self._transaction)
         self._must_scan = False
         """Whether there may be ready or delayed tasks that `_lanes` and `_due_timer` do not know about."""
+        self._unconfirmed_failures: list[TaskFailure] = []
+        """The failures that the last transaction has recorded, if it has raised."""
 
     def start(self) -> None:
         self._watchdog.start()
@@ -176,6 +181,7 @@ class Dispatcher:
         self._signal.set()
 
     def _run(self) -> None:
+        RING.set(self._instance.ring)  # for `_log_query` and the dashboard
         core, is_connected = self._core, False
         while self._on_stopped is None:
             try:
@@ -194,6 +200,7 @@ class Dispatcher:
         if is_connected:
             with suppress(PalmError):  # the other dispatchers will take over
                 self._shut_down()
+        self._task_log.summarize()
         core.close()
         core.world.stop(self._on_stopped)
 
@@ -214,12 +221,20 @@ class Dispatcher:
     def _dead_dispatchers(self) -> DeadDispatchers:
         return DeadDispatchers(self._core.journal, self._core.namespace)
 
+    @cached_property
+    def _task_log(self) -> TaskLog:
+        return task_log()
+
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
         core = self._core
         with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(core.journal, core.namespace, self._writer) as tx:
+            if self._unconfirmed_failures:
+                tx.adopt_failures(self._unconfirmed_failures)
+            self._unconfirmed_failures = tx.failures  # the same list, which grows
             self._announce_status(tx)
             yield tx
+        self._unconfirmed_failures = []
         # Take the transaction's own notices directly. Reminders are not sent through the database at all.
         self._own_notices.extend(text for server, text in tx.notices if server == self._server)
 
@@ -245,6 +260,7 @@ class Dispatcher:
             to_settle += more_to_settle
         self._settler.work(to_settle)
         self._send_receipt()
+        self._task_log.summarize_if_due()
         if is_draining:
             # A function that has timed out may never return, so the drain does not wait for it.
             is_running = len(self._held.ids) > self._local.overdue_count
@@ -445,11 +461,13 @@ class Dispatcher:
         if self._django:
             self._django.on_stored(outcomes)
         if outcomes:
+            log_succeeded(self._task_log, outcomes, claims.not_done, tx.now)
             self._core.world.submit(partial(self._remote.count, outcomes))
         if reads_roster:
             self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
         to_send = [self._accept(claimed, plans, is_local=False) for claimed in sent]
         *to_send, to_start = self._ensure_lease([*to_send, self._accept(local, plans, is_local=True)])
+        log_started(self._task_log, chain(to_start, *to_send))
         for lane, runnable in zip(remote, to_send, strict=True):
             if runnable:
                 self._core.world.submit(partial(self._remote.send, lane, runnable, self._lease.until))
@@ -739,6 +757,7 @@ class Dispatcher:
             unstarted = [claim for claim, is_running in tx.run(self._claims.held(tx)).items() if is_running]
             self._claims.undo(tx, unstarted)
             self._roster.leave(tx, holds_claims=bool(tx.run(self._claims.held(tx))))
+        log_succeeded(self._task_log, self._held.outcomes, self._claims.not_done, tx.now)
         blocking.settle(self._transaction, to_settle)
 
     def _call_on_io_thread(self, function: Callable[[], Value]) -> Value:

@@ -41,6 +41,7 @@ class Claim(NamedTuple):
     progress: bytes | None
     progress_stage: int | None
     progress_input: bytes | None
+    due_at: float | None
     claimed_at: float
     was_claimed_whole: bool
     was_snoozed: bool
