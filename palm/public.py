@@ -66,6 +66,7 @@ from palm.named_jobs.unreadable import Unreadable as Unreadable
 from palm.runtime.user_code.declarations.options import function as function
 from palm.runtime.user_code.declarations.rpc import rpc as rpc
 from palm.runtime.user_code.lifecycle.health_checks import health_check as health_check
+from palm.runtime.user_code.log_fields import log_fields as log_fields
 from palm.runtime.user_code.middleware import ServerCall as ServerCall
 from palm.runtime.user_code.middleware import middleware as middleware
 from palm.server.servers import ButterflyServer as ButterflyServer

@@ -8,7 +8,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from palm.errors import frame_in
+from palm.runtime.logs.extras import extras_of, text_of
 from palm.runtime.logs.logged_exception import exception_of
+from palm.runtime.user_code.log_fields import add_log_fields
 
 
 class JsonLines(logging.Formatter):
@@ -16,6 +18,7 @@ class JsonLines(logging.Formatter):
         super().__init__()
         self.server = ""
         self.instance = ""
+        self.has_extras = False
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a log record as one line of ASCII-only JSON, so that the record's text cannot break the line or inject
@@ -29,9 +32,12 @@ class JsonLines(logging.Formatter):
             "instance": self.instance,
             "message": record.getMessage(),
         }
-        for key in ("job", "sequence", "trace"):
+        add_log_fields(record)
+        for key in ("job", "sequence", "trace", "task"):
             if (value := getattr(record, f"palm_{key}", "")) != "":
                 event[key] = value
+        if self.has_extras and (extras := extras_of(record)):
+            event["extra"] = {text_of(name): _as_json(value) for name, value in extras.items()}
         if record.stack_info:
             event["stack"] = record.stack_info
         if (thrown := exception_of(record)) is not None:
@@ -40,3 +46,11 @@ class JsonLines(logging.Formatter):
             if (frame := frame_in(thrown.traceback)) is not None:
                 event["exception"] |= {"file": frame[0], "line": frame[1]}
         return json.dumps(event).replace("\x7f", r"\u007f")
+
+
+def _as_json(value: object) -> object:
+    """Return a copy of the value that JSON can hold, or else its text."""
+    try:
+        return json.loads(json.dumps(value, default=text_of, allow_nan=False))
+    except Exception:  # a cycle, NaN, a key that is not text, or anything that a user's container raises
+        return text_of(value)

@@ -104,10 +104,11 @@ def announce(line: str) -> None:
     _STDOUT.write(_format_line(line, logging.INFO))
 
 
-def print_json() -> None:
-    """Print and log everything as JSON from now on."""
+def print_json(*, has_extras: bool = False) -> None:
+    """Print and log everything as JSON from now on. With `has_extras`, that includes the records' `extra=` fields."""
     global _is_json
     _is_json = True
+    _JSON.has_extras = has_extras
     for handler in _terminal_handlers():
         handler.setFormatter(_JSON)
 

@@ -7,6 +7,8 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from palm import Client, HandlerFailed
 from tests.support.cluster import LETTERS, cluster, palm
 from tests.support.forking_cluster import forking_cluster
@@ -117,3 +119,66 @@ def test_startup_error_is_a_json_event(tmp_path: Path) -> None:
     (logged,) = events(completed.stderr.decode())
     assert completed.returncode == 2
     assert logged["level"] == "ERROR" and "no_such_module" in logged["message"]
+
+
+OWN_LOGGER = """\
+import asyncio, logging, threading
+import palm
+
+class Unprintable:
+    def __str__(self):
+        raise RuntimeError
+
+class Unloadable(Exception):
+    def __init__(self, first, second):
+        super().__init__(first)
+
+def note(text):
+    cycle = []
+    cycle.append(cycle)
+    odd = [cycle, float("nan"), {(1, 2): 3}, 10**5000, b"\\xff", Unprintable(), Unloadable(1, 2), threading.Lock()]
+    extra = {"order": {"id": 7}, "task": "mine", **{f"odd {index}": value for index, value in enumerate(odd)}}
+    logging.getLogger("shop").warning(text, extra=extra)
+
+class Shop(palm.RegisteredServer):
+    def on_start(self):
+        note("starting")
+
+    def plain(self, id: str) -> None:
+        note(id)
+
+    async def coroutine(self, id: str) -> None:
+        await asyncio.sleep(0.05)
+        note(id)
+
+    @palm.function(process=True)
+    def child(self, id: str) -> None:
+        note(id)
+"""
+
+
+@pytest.mark.parametrize("options", [["--log-extra"], pytest.param([], marks=pytest.mark.long)])
+def test_own_loggers_get_the_current_message_and_any_extra_fields(tmp_path: Path, options: list[str]) -> None:
+    (tmp_path / "shop.py").write_text(OWN_LOGGER)
+    journal, functions = f"sqlite:///{tmp_path}/journal.db", ["plain", "coroutine", "coroutine", "child"]
+    with forking_cluster() as real_cluster, Client(real_cluster.endpoint, journal=journal) as client:
+        server = real_cluster.serve("--json-logs", "--journal", journal, *options, script=str(tmp_path / "shop.py"))
+        ids = [f"task {index}" for index in range(len(functions))]
+        tasks = [client.enqueue(f"shop.{name}", id, id=id) for name, id in zip(functions, ids, strict=True)]
+        for task in tasks:
+            task.result()
+        client.call("shop.plain", "call")
+        server.wait_for('"message": "call"')
+        logged = {event["message"]: event for event in events(server.output) if event["logger"] == "shop"}
+    assert {text: event.get("task") for text, event in logged.items()} == {
+        "starting": None,
+        "call": None,
+        **{id: id for id in ids},
+    }
+    assert [text for text, event in logged.items() if "job" not in event] == ["starting"]
+    for event in logged.values():
+        json.dumps(event, allow_nan=False)
+        if options:
+            assert event["extra"]["order"] == {"id": 7} and len(event["extra"]) == 10
+        else:
+            assert "extra" not in event

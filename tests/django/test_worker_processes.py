@@ -250,3 +250,24 @@ def test_application_error_is_retried_only_if_listed_and_is_not_logged(project: 
         assert (raised.value.status, raised.value.details, task.info().attempts) == (409, [1], attempts)
         assert project.read("finished").count(f"{task.id} FAILED") == 1
     assert "SoldOut" not in project.read("log")
+
+
+LOGGING = """
+import logging
+from palm.django import task
+@task
+def ship():
+    logging.getLogger("shop").warning("shipping", extra={"order": 7})
+    raise KeyError("address")
+"""
+
+
+def test_failed_task_is_logged_once_under_its_name_and_its_own_records_have_its_id(project: Project) -> None:
+    project.start("--json-logs", "--log-extra", jobs=JOBS + LOGGING)
+    task = project.enqueue("jobs.ship")
+    project.until(lambda: "palm tasks show" in project.read("log"))
+    events = [json.loads(line) for line in project.read("log").splitlines()]
+    [own] = [event for event in events if event["logger"] == "shop"]
+    [failure] = [event for event in events if event["logger"] == "palm.tasks"]
+    assert (own["task"], own["extra"], failure["task"]) == (task.id, {"order": 7}, task.id)
+    assert "(jobs.ship) failed after 1 try" in failure["message"] and "KeyError: 'address'" in failure["message"]

@@ -37,8 +37,8 @@ TOPICS = {
     "servers": Topic(
         "Server API",
         "servers",
-        "RegisteredServer rpc function health_check run_server MapReduceServer ReduceServer ScatterGatherServer "
-        "PartFailed SourceServer SinkServer ButterflyServer",
+        "RegisteredServer rpc function health_check log_fields run_server MapReduceServer ReduceServer "
+        "ScatterGatherServer PartFailed SourceServer SinkServer ButterflyServer",
     ),
     "message": Topic("The current message", "functions", "self.message", module=""),
     "middleware": Topic(

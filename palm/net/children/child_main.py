@@ -37,10 +37,12 @@ from palm.net.system import forks
 from palm.net.threads.own_threads import mark_own_thread
 from palm.ports.child import Notice
 from palm.runtime.children.server import ChildServer, is_question
+from palm.runtime.logs.extras import extras_of, text_of
 from palm.runtime.logs.logged_exception import exception_of
 from palm.runtime.logs.ring import log_to_parent, restore_logging
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of
+from palm.runtime.user_code.log_fields import add_log_fields
 from palm.wire import worker
 from palm.wire.worker_messages import Native, OutcomesReady, ServerDescription, StartFailure, WorkerReady
 
@@ -348,13 +350,24 @@ class _ParentLogHandler(QueueHandler):
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
         exception = exception_of(record)  # read the exception before `prepare` converts it to text
+        add_log_fields(record)  # the parent does not know the current message
         prepared: logging.LogRecord = super().prepare(record)
+        prepared.__dict__ |= {name: _picklable(value) for name, value in extras_of(record).items()}
         prepared.__dict__["palm_thrown"] = exception
         return prepared
 
     def enqueue(self, record: logging.LogRecord) -> None:
         channel: Any = self.queue
         channel.send_event("logged", record)
+
+
+def _picklable(value: object) -> object:
+    """Return the value, or its text if it would not reach the parent."""
+    try:
+        pickle.loads(pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
+    except Exception:  # a user's class may raise anything
+        return text_of(value)
+    return value
 
 
 class _HandledLogHandler(_ParentLogHandler):

@@ -29,6 +29,7 @@ from palm.net.system import forks
 from palm.net.system.temp_folder import locked_temp_folder
 from palm.ports.child import ChildConfig, ChildMessages, LoadFailed, Parent
 from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.log_fields import task_id_of
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
@@ -311,9 +312,11 @@ class ExternalAdapter:
                 return Rerun()
             if outcome.kind == BAD_PAYLOAD:
                 return self._outcomes.exception_failure(
-                    name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt
+                    name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt, task=task_id_of(batch, 0)
                 )
-            failure = self._nested_calls[name].annotate(self._outcomes.foreign_failure(name, outcome, attempt))
+            failure = self._nested_calls[name].annotate(
+                self._outcomes.foreign_failure(name, outcome, attempt, task_id_of(batch, 0))
+            )
             return Raised(failure, outcome.retry_delay_s) if outcome.may_retry else failure
         if isinstance(outcome, Expired):
             return Status.EXPIRED
@@ -325,4 +328,4 @@ class ExternalAdapter:
         try:
             return self._outcomes.validate_result(effect, router.collect(result), router)
         except RefusedResult as refused:
-            return self._outcomes.exception_failure(name, refused, attempt)
+            return self._outcomes.exception_failure(name, refused, attempt, task=task_id_of(batch, 0))

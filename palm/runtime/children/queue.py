@@ -25,6 +25,7 @@ from palm.core.node import NEVER_NS
 from palm.ports.child import ChildMessages, Notice
 from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
+from palm.runtime.user_code.log_fields import task_id_of
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.futile_reruns import RerunTally
 from palm.runtime.user_code.queues.invocation import Invocation, LabelledInvocation, OwnInvocation
@@ -400,7 +401,13 @@ class ChildBatch:
         for group in self._unfinished:
             invocation = group.invocation
             failures = [
-                queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(index), self.options.label)
+                queue.outcomes.timeout_failure(
+                    name,
+                    timeout_ns,
+                    invocation.attempt(index),
+                    self.options.label,
+                    task_id_of(invocation.effect.batch, index),
+                )
                 for index in group.indices
             ]
             queue.reporter.stats_of[self.options.label or name].run_time_ns += timeout_ns * len(failures)

@@ -36,12 +36,18 @@ class ErrorLog:
         """
 
     def log_failure(
-        self, failure: Failure, location: str, tries: int = 1, max_tries: int = 1, error: BaseException | None = None
+        self,
+        failure: Failure,
+        location: str,
+        tries: int = 1,
+        max_tries: int = 1,
+        error: BaseException | None = None,
+        task: str = "",
     ) -> None:
         """Log an exception from user code, unless the same error was logged recently.
 
         `location` is the source location of the exception. `tries` is the number of the attempt that failed, and
-        `max_tries` is the maximum number of attempts.
+        `max_tries` is the maximum number of attempts. `task` is the id of the message's task, if it has one.
         """
         if failure.status:
             self._log_answer(failure)
@@ -53,6 +59,9 @@ class ErrorLog:
         message_text, extra = _describe_current_message(self._reduces and failure.function not in ("key", "map"))
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, traceback_text)
         message_text += f", in try {tries} of {max_tries}" if max_tries > 1 else ""
+        if task:
+            repeats_text += f" (task {task!r})"
+            extra["palm_task"] = task
         restore_logging()
         text, arguments = (
             "%s.%s raised %s%s%s",

@@ -120,7 +120,7 @@ def _prepare_child(args: argparse.Namespace, server: str) -> None:
     """Set up a process that runs tasks. It gets here by running the worker's command line again."""
     set_up_logging(args)
     if args.json_logs:
-        print_json()
+        print_json(has_extras=args.log_extra)
         identify(server)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a timeout would lose what is buffered

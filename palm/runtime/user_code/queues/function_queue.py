@@ -19,6 +19,7 @@ from palm.core.effect import Invoke
 from palm.core.message import Failure, Status
 from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
+from palm.runtime.user_code.log_fields import task_id_of
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.queues.overdue import CANCELLATION_NS, OverdueCalls
@@ -241,7 +242,10 @@ class FunctionQueue:
             item.invocation.mark_unwanted([item.index])
             item.invocation.timed_out = {*item.invocation.timed_out, item.index}
         call.timeouts = [
-            self._context.outcomes.timeout_failure(self._name, timeout_ns, item.attempt) for item in call.items
+            self._context.outcomes.timeout_failure(
+                self._name, timeout_ns, item.attempt, task=task_id_of(item.invocation.effect.batch, item.index)
+            )
+            for item in call.items
         ]
         self._overdue.add(call, partial(self._on_hang, call))
         # A retry is reported only after this try has returned, so that the two never overlap.
