@@ -1,4 +1,4 @@
-"""Runs each row of the table in docs/from-celery-dask-ray.md in the simulator.
+"""Runs each row of the first table in docs/from-celery-dask-ray.md in the simulator.
 
 Every check receives the code in the row's PALM cell, runs it, and asserts what a Celery user would expect of it.
 """
@@ -16,7 +16,8 @@ import palm
 from palm.testing import Simulation
 
 PAGE = (Path(__file__).parents[2] / "docs/from-celery-dask-ray.md").read_text(encoding="utf-8")
-ROWS = dict(re.findall(r"^\| (.+) \| `(.+)` \|$", PAGE, re.MULTILINE))
+BEFORE_DJANGO = PAGE.partition("\n## Celery equivalents in Django")[0]
+ROWS = dict(re.findall(r"^\| (.+) \| `(.+)` \|$", BEFORE_DJANGO, re.MULTILINE))
 SERVER = re.search(r"```python\n(.*?)\n\n\n", PAGE, re.DOTALL)[1]
 PAYLOAD = {"a": 2, "b": 3}
 CHECKS = {}
@@ -63,7 +64,7 @@ def row(celery):
 
 
 def test_every_row_has_a_check():
-    assert len(ROWS) == PAGE.count("\n| ") - 2
+    assert len(ROWS) == BEFORE_DJANGO.count("\n| ") - 2
     assert list(ROWS) == list(CHECKS)
 
 

@@ -83,7 +83,7 @@ TOPICS = {
 """The pages of names, by their file's name. Exceptions that are not listed are added to "errors"."""
 
 RULES = {
-    "Tasks": "task-rules django-rules",
+    "Tasks": "task-rules",
     "Production": "processes stops status gateway known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }
