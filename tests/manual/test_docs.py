@@ -122,8 +122,7 @@ RUN = [
     "tasks",
     "clients",
     "store",
-    "how-to",
-    "models",
+    "recipes",
     "tables",
     "from-pylm",
     "from-celery-dask-ray",
@@ -133,7 +132,7 @@ RUN = [
 
 
 class FakeModel:
-    """Stands in for the model of models.md, which would need torch and a download."""
+    """Stands in for the model of recipes.md, which would need torch and a download."""
 
     def __init__(self, name: str) -> None:
         pass

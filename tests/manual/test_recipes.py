@@ -24,12 +24,12 @@ from tests.manual.test_docs import ROOT, anchors, blocks, expected_values, run_e
 from tests.support.cluster import cluster
 from tests.support.letters import Letters
 
-HOW_TO = ROOT / "docs/how-to.md"
+RECIPES = ROOT / "docs/recipes.md"
 BEAM = ROOT / "docs/from-beam-spark.md"
 
 
 def recipe(containing):
-    [text] = [text for text in blocks(HOW_TO, "python", "py") if containing in text]
+    [text] = [text for text in blocks(RECIPES, "python", "py") if containing in text]
     return text
 
 

@@ -31,7 +31,7 @@ RECIPE_OUTPUTS = {
     "servers": {
         "averages: averages.csv": ["city,degrees", "Oslo,1.5", "Rome,20.5"],
     },
-    "models": {
+    "recipes": {
         "embed: vectors": ["id,text,vector", "1,two boats,384 x {0.0}", "2,a lamp,384 x {0.0}"],
     },
     "tables": {
