@@ -84,7 +84,7 @@ TOPICS = {
 
 RULES = {
     "Tasks": "task-rules",
-    "Production": "processes stops status gateway known-limits",
+    "Production": "processes stops status known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }
 """The hand-written pages of docs/reference, as the index groups them."""

@@ -26,7 +26,7 @@ CLUSTER_OPTIONS = ("--etcd", "--namespace", "--user", "--ca", "--cert", "--key",
 
 RULES = {
     "run": "processes.md stops.md",
-    "gateway": "gateway.md",
+    "gateway": "../gateway.md",
     "registry": "processes.md#the-development-registry",
     "call": "../clients.md",
     "job": "../named-jobs.md#standard-input-and-output-of-palm-job ../sources-and-sinks.md ../file-jobs.md",
