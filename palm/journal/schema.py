@@ -235,7 +235,7 @@ def _guard(
 
 _MUST_NOT_START = "OLD.is_blocked = 1 OR (OLD.start_by <= NEW.started_at AND OLD.crashes = 0)"
 
-# docs/internals/journal.md describes these columns. The tables are altered in the order in which a dispatcher of
+# docs/internals/tasks.md describes these columns. The tables are altered in the order in which a dispatcher of
 # release 0.3.0 locks them, to avoid a deadlock.
 TASK_OPTIONS: Migration = (
     "ALTER TABLE palm_schema ADD COLUMN additions INTEGER NOT NULL DEFAULT 0",

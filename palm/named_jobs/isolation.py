@@ -3,6 +3,11 @@
 A rejected batch is divided and written again, and a message fails only if the sink rejects it alone. Halving takes
 twenty attempts for one message in a thousand. If the sink names a *suspect*, three are enough: the messages before it,
 the suspect, and the rest. A wrong suspect costs only time.
+
+Halving gives a file for each accepted part, so a Parquet sink first finds all values that it cannot store, such as a
+decimal NaN. One commit fails their messages and takes them out of the outbox. The rest is then written under the
+batch's id, and any release repeats that write with the same rows. A repeated write is only halved, as is a write to a
+user's sink that wraps `Files`.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ they could replace the totals of an earlier pass in a keyed sink.
 
 A message may fail only when its pass is repeated. The results that were committed before then include it, so its retry
 leaves out their keys.
+
+With `every` or a second reduction, such a retry is refused.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ def job(sim, store):
 @pytest.mark.parametrize("source", ["in/*.jsonl", "in"])
 @pytest.mark.parametrize("file", ["{id}", "{id}.jsonl", "{id}.parquet"])
 def test_job_of_one_split_takes_twelve_round_trips_besides_its_downloads(store, job, source, file):
-    """The chain is in docs/internals/journal.md."""
+    """The chain is in docs/internals/direct-jobs.md."""
     assert job(Files(f"{ROOT}/{source}"), file).ledger.delivered == 1
     others = [request for request in store.requests if not request.name.startswith("in/f")]
     assert in_turn(others) <= 12

@@ -1,4 +1,8 @@
-"""Asks a table which of its rows a key belongs to. Only the database knows how its types and collations compare."""
+"""Asks a table which of its rows a key belongs to. Only the database knows how its types and collations compare.
+
+The look-up is skipped for integers and plain text, unless a trigger can change new rows. If it misses a key, because of
+a trigger or because the role may not name the index's operator, an upsert that is rolled back reveals it.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 A write reads the table's columns (`table_schema`), converts the results (`table_rows`), orders the updates of each key
 (`stored_keys` and `RowOrder`), and runs the statements (`row_writer`).
+
+PostgreSQL gets all rows of a write in one round trip, with one statement for each. Rows with different fields therefore
+keep their order and the columns' defaults. To find the row behind a deferred constraint, the statements are repeated
+with immediate checks, and rolled back.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@ free slots for them, hands them to a runner, and stores their outcomes.
 
 A stage of a task must not run in two places at once, although a dispatcher can freeze and a commit can get no reply.
 So the journal alone decides who runs it. A *claim* covers one stage, and lasts until the function returns or the claim
-is taken over. Nothing but the journal ever runs a stage again. See docs/internals/journal.md.
+is taken over. Nothing but the journal ever runs a stage again. See docs/internals/tasks.md.
 
 `_run_iteration` does whatever is due, in this order. Each step has its own transactions.
 

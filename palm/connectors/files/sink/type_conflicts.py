@@ -2,6 +2,10 @@
 
 Readers convert every file to the types of the first, so DuckDB reads 19.99 as 20 if that has integers. Import this
 module only after `import_pyarrow` has succeeded.
+
+The check reads one file from the first or last partition, which may be of a job that this one continues. It ignores
+columns that only one job has or that have no type yet, and differences that only Arrow knows, such as dictionaries. Two
+jobs that begin to write to an empty folder at once may not see each other.
 """
 
 from __future__ import annotations

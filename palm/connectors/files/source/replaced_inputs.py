@@ -2,6 +2,9 @@
 
 A correction of a lake has new file names, so the next layer adds its rows to the old ones. The listing and the names of
 the finished files show this, without any further request.
+
+The check also warns if all files that were read in a partition have been deleted in another way, and a new job has
+written there. They may only have been archived, so that warning appears once for each partition.
 """
 
 from __future__ import annotations
