@@ -10,6 +10,11 @@ throttle an export among those feeds, so a fast stream's window is sized for the
 
 A feed that begins with a snapshot is fast too, and must count until it ends, because it may still fill its window. So
 fast streams have levels, and each counts only those that have reached its own. An export soon leaves the feeds behind.
+
+A snapshot in one result is one burst, but one of 8 MiB in small parts can reach the top level. With the default budget,
+85 such streams limit an export to 32 KiB for each round trip between the gateway and the instance. A larger
+`--buffer-memory` raises that number of streams in proportion. A fast stream also gets the whole WebSocket window of
+2 MiB, which takes none of the gateway's memory.
 """
 
 from __future__ import annotations
