@@ -8,7 +8,7 @@
   const HEADING_WEIGHT = 5;
   const MAX_RESULTS = 30;
   // These pages use the same words as the manual, but rarely answer a user's question.
-  const BACKGROUND_PAGES = /^(docs\/internals\/|docs\/upgrading|ARCHITECTURE|CHANGELOG|CONTRIBUTING)/;
+  const BACKGROUND_PAGES = /^(docs\/internals\/|docs\/upgrading|ARCHITECTURE|CHANGELOG|CONTRIBUTING|EXTENDING)/;
   const BACKGROUND_WEIGHT = 0.5;
 
   const stemmer = new Stemmer();
