@@ -103,6 +103,8 @@ RENAMED = {
     "palm.real": "palm.testbed",
     "palm.server.awaited_tasks": "palm.runtime.user_code.python_internals",
     "palm.server.cleanup_code": "palm.runtime.user_code.python_internals",
+    "palm.sim.user_code.fakes": "palm.scenario.fakes",
+    "palm.sim.user_code.server_files": "palm.scenario.server_files",
     "palm.tasks.claims": "palm.tasks.dispatch.claims",
     "palm.tasks.dispatcher": "palm.tasks.dispatch.dispatcher",
     "palm.tasks.held_claims": "palm.tasks.dispatch.held_claims",

@@ -351,9 +351,9 @@ def pytest_runtest_makereport(
     item.stash[_FAILED] = report.failed
     latest, session = _pop_latest(), item.stash.get(_EXPLORE_SESSION, None)
     if isinstance(item, ScenarioItem):
-        from palm.scenario import fake_copies
+        from palm.scenario.fake_compatibility import analyze_fakes
 
-        vars(report)["palm_scenario_warnings"] = [*fake_copies.warnings(item.scenario), *item.run_warnings]
+        vars(report)["palm_scenario_warnings"] = [*analyze_fakes(item.scenario).warnings(), *item.run_warnings]
         return report
     if latest is None:
         return report

@@ -9,12 +9,12 @@ from traceback import extract_tb
 from typing import Any
 
 from palm.errors import ScenarioError
-from palm.scenario.fake_copies import global_of
+from palm.scenario import fakes
+from palm.scenario.fake_compatibility import Global
 from palm.scenario.modules import Module, loaded_with, unloaded_files
+from palm.scenario.server_files import as_script, load_class, load_fake, load_function, load_with_fakes
 from palm.scenario.sources import CodeRef
-from palm.sim.user_code import fakes, sandbox
-from palm.sim.user_code.global_uses import Global
-from palm.sim.user_code.server_files import as_script, load_class, load_fake, load_function, load_with_fakes
+from palm.sim.user_code import sandbox
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 from palm.wire.schemas import allow_schema_conflicts
@@ -50,7 +50,7 @@ def fake_of(code: CodeRef) -> Callable[..., object]:
 
 def check_or_program_of(code: CodeRef, own_variables: Collection[Global] = ()) -> Callable[[Any], object]:
     """Load a function that sees what the run's fakes have recorded."""
-    fakes.prepare_for(global_of(code), own_variables)
+    fakes.prepare_for(code, own_variables)
     if code.module is None:
         return load_with_fakes(code.file, code.class_name)
     return _import_in_sandbox(code.module, code.class_name, 0)

@@ -23,10 +23,10 @@ from palm.runtime.user_code.loading.packages import enter_package
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.modules import Module, add_to_path
+from palm.scenario.server_files import as_script
 from palm.scenario.sources import CodeRef
 from palm.scenario.user_code import import_from
 from palm.sim.history import Entry, EntryKind
-from palm.sim.user_code.server_files import as_script
 from palm.testbed.host import CallPadding
 from palm.testbed.mark_faults import MarkFaults
 from palm.testbed.services.faults import count_attempts

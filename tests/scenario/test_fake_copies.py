@@ -10,8 +10,8 @@ from itertools import product
 import pytest
 
 from palm.errors import HarnessError
-from palm.scenario import fake_copies
 from palm.scenario.checks.verdict import Verdict
+from palm.scenario.fake_compatibility import analyze_fakes
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testbed.run import run_real
@@ -163,7 +163,7 @@ def test_programs_that_read_a_fakes_setting_keep_their_variables(tmp_path, price
         file.write(f"programs: {[{'id': name, 'host': 'one', 'run': 'outside.py:send'} for name in 'ab']}")
     read = load(read.file)
     assert run(read, 1).verdict is Verdict.HOLDS
-    [warning] = fake_copies.warnings(read)
+    [warning] = analyze_fakes(read).warnings()
     assert "each program gets its own `mine`" in warning
 
 
@@ -172,7 +172,7 @@ def test_program_that_merges_a_variable_of_two_applications_gets_a_warning(tmp_p
     edit(tmp_path / "outside.py", "def use(): pass", "def use(): pass\ndef reset(client): keys.clear()")
     with open(read.file, "a") as file:
         file.write("programs: [{id: reset, host: one, run: 'outside.py:reset'}]")
-    [warning] = fake_copies.warnings(load(read.file))
+    [warning] = analyze_fakes(load(read.file)).warnings()
     assert "service bank shares `keys` with another fake" in warning
 
 
@@ -192,9 +192,9 @@ def test_closed_database_in_memory_is_not_replaced_by_an_empty_one(tmp_path):
 )
 def test_records_that_a_check_may_miss_get_a_warning(tmp_path, old, new, expected):
     read = with_two_fakes(tmp_path, "one-file", "list", "list", bug=False, programs=False)
-    assert not fake_copies.warnings(read)
+    assert not analyze_fakes(read).warnings()
     edit(tmp_path / "outside.py", old, new)
-    [warning] = fake_copies.warnings(read)
+    [warning] = analyze_fakes(read).warnings()
     assert expected in warning
 
 

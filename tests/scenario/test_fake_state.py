@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from palm.errors import HarnessError
-from palm.scenario import fake_copies
 from palm.scenario.checks.verdict import Verdict
+from palm.scenario.fake_compatibility import analyze_fakes
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testbed.run import run_real
@@ -76,7 +76,7 @@ def test_two_applications_share_a_file_that_a_check_uses(tmp_path, second):
     for check_file in ("fake_bank.py", "early.py"):
         read = two_fakes(tmp_path, second, READS, check_file)
         assert_holds_twice(read)
-        [warning] = fake_copies.warnings(read)
+        [warning] = analyze_fakes(read).warnings()
         assert "service other shares `paid` with another fake" in warning
 
 
@@ -91,7 +91,7 @@ def test_one_application_plays_two_providers_whatever_a_check_uses(tmp_path, che
     check = ASKS + "    log.debug(paid)\nimport logging\nlog = logging.getLogger()\n"
     read = two_fakes(tmp_path, "fake_bank.py:app", check, check_file)
     assert_holds_twice(read)
-    [warning] = fake_copies.warnings(read)
+    [warning] = analyze_fakes(read).warnings()
     assert "only the variables of bank" in warning
 
 

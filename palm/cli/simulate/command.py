@@ -86,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
     from palm.cli.simulate.shrink import DEFAULT_SHRINK_S
     from palm.cli.simulate.sweep import run_sweep, worst_exit_code
     from palm.lab.sweep import SweepTask, derived_seeds
-    from palm.scenario import fake_copies
+    from palm.scenario.fake_compatibility import analyze_fakes
     from palm.scenario.scenario import load
 
     if args.scenario == ["-"]:
@@ -100,7 +100,7 @@ def run(args: argparse.Namespace) -> int:
         scenarios = {path: load(path) for path in dict.fromkeys(args.scenario)}
         tasks: list[SweepTask] = []
         for path, scenario in scenarios.items():
-            for warning in fake_copies.warnings(scenario):
+            for warning in analyze_fakes(scenario).warnings():
                 print_notice("simulate", f"{path}: {warning}")
             seeds: Sequence[int] = scenario.runs.seeds.pinned[:1]
             if args.seed is not None or args.seeds is not None:

@@ -58,14 +58,14 @@ from palm.scenario.expectations import (
     Registered,
     StaleRoute,
 )
-from palm.scenario.fake_copies import closed_connection_hint
+from palm.scenario.fake_compatibility import analyze_fakes
 from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
+from palm.scenario.server_files import services_reachable
 from palm.scenario.sources import CodeRef
 from palm.scenario.user_code import check_or_program_of
 from palm.sim.history import History, Interval, ProgramEnd
-from palm.sim.user_code.server_files import services_reachable
 from palm.sim.user_code.user_files import describe_error
 
 _PLAIN_CHECKERS: Mapping[type[Check], Callable[..., CheckResult]] = {
@@ -103,7 +103,7 @@ def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_
         try:
             by_client = [run_check(each, history, sizes, jobs, load) for each in _for_each_client(check, jobs)]
         except HarnessError as error:
-            if hint := closed_connection_hint(str(error), scenario):
+            if hint := analyze_fakes(scenario).closed_connection_hint(str(error)):
                 raise HarnessError(f"{error}{hint}") from error.__cause__
             raise
         results.append(replace(_combine_clients(by_client), subject=_subject_of(check)))
@@ -124,7 +124,7 @@ def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_
 def _check_program(name: str, end: ProgramEnd, scenario: Scenario) -> CheckResult:
     starts = f"after {end.starts} start{'' if end.starts == 1 else 's'}"
     if end.error:
-        hint = closed_connection_hint(end.error, scenario)
+        hint = analyze_fakes(scenario).closed_connection_hint(end.error)
         return broken(f"{name} raised {end.error}, {starts}{hint}", check="program")
     if not end.has_ended:
         return broken(f"{name} was still running at the end of the run, {starts}", check="program")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm import errors
 from palm.client.client import Client
-from palm.scenario.fake_copies import variables_of_programs
+from palm.scenario.fake_compatibility import analyze_fakes
 from palm.scenario.model import Scenario
 from palm.scenario.programs import ProgramBlock
 from palm.scenario.user_code import check_or_program_of
@@ -23,7 +23,7 @@ class ProgramLoad:
         self.client = SimWorld(cluster, block.id, block.host)
         self.has_ended = False
         self._kernel = cluster.world.kernel
-        self._main = check_or_program_of(block.run, variables_of_programs(scenario))
+        self._main = check_or_program_of(block.run, analyze_fakes(scenario).variables_of_programs())
         self._starts = 0
         self._error = ""
         self.client.on_kill.append(self._restart)

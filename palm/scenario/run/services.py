@@ -12,9 +12,10 @@ from email.message import EmailMessage
 from functools import partial
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
-from palm.scenario import fake_copies
+from palm.scenario import fakes
 from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
+from palm.scenario.fake_compatibility import Location, analyze_fakes
 from palm.scenario.model import Scenario
 from palm.scenario.modules import unload
 from palm.scenario.primitives import ActionResult, count_from_now
@@ -26,11 +27,9 @@ from palm.sim.portal import SimWorld
 from palm.sim.rules import SERVICE_PREFIX, Ends
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
-from palm.sim.user_code import fakes
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
 from palm.sim.user_code.filesystem.run_folder import create_run_folder
 from palm.sim.user_code.patching.patches import set_environment_variables
-from palm.sim.user_code.reader_copies import Location
 from palm.sim.world import World
 
 
@@ -86,7 +85,7 @@ def start_services(
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                with fake_copies.loading(name, scenario, fakes.start_sharing(), private_connections):
+                with analyze_fakes(scenario).loading(name, fakes.start_sharing(), private_connections):
                     service = services.add_http(block.url, fake_of(block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"

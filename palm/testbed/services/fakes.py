@@ -12,17 +12,16 @@ from types import ModuleType
 
 from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.loading.packages import name_in_package
-from palm.scenario import fake_copies
 from palm.scenario.checks.evaluate import evaluate_checks
 from palm.scenario.checks.verdict import CheckResult
+from palm.scenario.fake_compatibility import ReaderCopies, analyze_fakes
 from palm.scenario.scenario import Scenario
+from palm.scenario.server_files import as_script, callable_in
 from palm.scenario.sources import CodeRef
 from palm.scenario.user_code import import_from
 from palm.sim.history import History
 from palm.sim.services.applications import Mount
 from palm.sim.services.service import LOOPBACK
-from palm.sim.user_code.reader_copies import ReaderCopies
-from palm.sim.user_code.server_files import as_script, callable_in
 from palm.sim.user_code.shared_modules import SharedModules, file_of
 from palm.sim.user_code.user_files import describe_error, is_user_file
 
@@ -42,13 +41,12 @@ def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
             continue
         _share_loaded_modules()
         try:
-            with fake_copies.loading(name, scenario, _shared()):
+            with analyze_fakes(scenario).loading(name, _shared()):
                 applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run, _shared().add)
         except (HarnessError, ScenarioError) as error:
             raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
     _share_loaded_modules()
-    files = _shared().modules.keys() & fake_copies.copyable_files(scenario)
-    _copies = ReaderCopies(_shared(), files, fake_copies.applications_of(scenario))
+    _copies = analyze_fakes(scenario).reader_copies(_shared())
     serve_in_background(applications)
 
 
@@ -62,7 +60,7 @@ def check_with_fakes(scenario: Scenario, history: History) -> list[CheckResult]:
 
 def _load_check(code: CodeRef) -> Callable[..., object]:
     _shared().update_links()
-    _copies.prepare_for(fake_copies.global_of(code))
+    _copies.prepare_for(code)
     _shared().replace_copies(_shared().modules)
     return _load(code)
 

@@ -18,12 +18,13 @@ from traceback import walk_stack
 from types import FunctionType, ModuleType
 from typing import Any
 
+from palm.scenario.fake_compatibility.global_uses import Global, GlobalUses, global_of
+from palm.scenario.fake_compatibility.source_names import imported_files
+from palm.scenario.sources import CodeRef
 from palm.sim.user_code.cached_connections import is_client
 from palm.sim.user_code.concurrency.threads import SimpleQueue
-from palm.sim.user_code.global_uses import Global, GlobalUses
 from palm.sim.user_code.processes.mutable_parts import ATOMS, is_opaque, parts_of
 from palm.sim.user_code.shared_modules import SharedModules, variables_of
-from palm.sim.user_code.source_names import imported_files
 
 Location = tuple[Any, ...]
 """A file and the name of a global, followed by any attributes or keys."""
@@ -99,8 +100,9 @@ class ReaderCopies:
         clients = {location for location, value in (*self._opened_on_import, *self._search()) if is_client(value)}
         return closed | clients | self._pools
 
-    def prepare_for(self, reader: Global, own_variables: Collection[Global] = ()) -> None:
+    def prepare_for(self, code: CodeRef, own_variables: Collection[Global] = ()) -> None:
         """Decide whether the check or program that is loaded next executes the fakes' files again."""
+        reader = global_of(code)
         if self.has_closed_connection():
             self._connections |= self.find_connections()
         self._own_variables = own_variables

@@ -12,16 +12,16 @@ from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+from palm.scenario.fake_compatibility import Global, Location, ReaderCopies, analyze_fakes
+from palm.scenario.model import Scenario
+from palm.scenario.sources import CodeRef
 from palm.sim.host import Host
 from palm.sim.libraries.sqlalchemy.engines import engine_class, with_own_pool
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.cached_connections import CachedConnections
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.global_uses import Global
 from palm.sim.user_code.patching.patches import Patches, patched
-from palm.sim.user_code.reader_copies import Location, ReaderCopies
 from palm.sim.user_code.shared_modules import SharedModules
-from palm.sim.user_code.source_names import imported_files
 
 
 @dataclass
@@ -65,7 +65,7 @@ def on_executed(module: ModuleType) -> None:
         _state.shared.on_executed(module)
 
 
-def prepare_for(reader: Global, own_variables: Collection[Global]) -> None:
+def prepare_for(reader: CodeRef, own_variables: Collection[Global]) -> None:
     """Let the check or program that is loaded next see the fakes' records."""
     if _state.copies is not None:
         _state.copies.prepare_for(reader, own_variables)
@@ -77,8 +77,8 @@ def has_closed_connection() -> bool:
     return _state.copies is not None and _state.copies.has_closed_connection()
 
 
-def uses_pool(user: Global) -> bool:
-    return _state.copies is not None and _state.copies.uses_pool(user)
+def is_pool_contested(scenario: Scenario) -> bool:
+    return _state.copies is not None and analyze_fakes(scenario).is_pool_contested(_state.copies)
 
 
 def find_connections() -> set[Location]:
@@ -112,17 +112,18 @@ def hidden() -> Iterator[None]:
         _expose()
 
 
-def finish_loading(copyable: Collection[Path], applications: list[Global], connections: Collection[Location]) -> None:
+def finish_loading(scenario: Scenario, connections: Collection[Location]) -> None:
     """Prepare the fakes' modules for the run, once the fakes and the servers have been loaded.
 
-    Checks and programs get copies of the `copyable` files if an earlier attempt at the run has found `connections`.
+    Checks and programs get copies of the fakes' files if an earlier attempt at the run has found `connections`.
     """
     if _state.shared is None:
         return
-    _state.late_imports = imported_files(_state.shared.modules, only_late=True)
+    analysis = analyze_fakes(scenario)
+    _state.late_imports = analysis.late_imports(_state.shared)
     _share_late_imports()
     _state.cached = CachedConnections(_state.from_files)
-    _state.copies = ReaderCopies(_state.shared, _state.shared.modules.keys() & copyable, applications, connections)
+    _state.copies = analysis.reader_copies(_state.shared, connections)
     sandbox.at_end(sandbox.add_application(_Switch(_state.shared, _state.cached, _state.copies)))
 
 

@@ -14,11 +14,11 @@ from google.protobuf import descriptor_pool
 
 from palm.errors import ScenarioError
 from palm.runtime.user_code.declarations.functions import functions_of
+from palm.scenario.server_files import load_class, load_function
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.server_files import load_class, load_function
 from palm.sim.user_code.system import clocks
 
-UPGRADE = Path(__file__).parents[3] / "examples" / "upgrade"
+UPGRADE = Path(__file__).parents[2] / "examples" / "upgrade"
 
 
 def make(path: Path, name: str) -> Any:

@@ -16,8 +16,9 @@ from typing import Any, Callable, Iterator
 from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.loading.packages import name_in_package
 from palm.runtime.user_code.loading.script import intercept_run_server
+from palm.scenario import fakes
 from palm.sim.services.service import directory_of
-from palm.sim.user_code import fakes, sandbox
+from palm.sim.user_code import sandbox
 from palm.sim.user_code.patching.patches import patched
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error, is_user_file

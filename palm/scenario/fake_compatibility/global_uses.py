@@ -13,6 +13,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from palm.scenario.sources import CodeRef
+
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _MUTABLE = ast.List | ast.Dict | ast.Set | ast.ListComp | ast.DictComp | ast.SetComp | ast.GeneratorExp | ast.Call
 _RETURN_CONSTANTS = {"os.environ.get", "os.getenv", "int", "float", "Decimal", "decimal.Decimal"}
@@ -22,6 +24,10 @@ _CONTAINER_METHODS = {*dir(dict), *dir(list)}
 class Global(NamedTuple):
     file: Path
     name: str
+
+
+def global_of(code: CodeRef) -> Global:
+    return Global(code.file.resolve(), code.class_name)
 
 
 @dataclass

@@ -10,22 +10,126 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
 from palm.scenario.expectations import Custom
+from palm.scenario.fake_compatibility.global_uses import Global, GlobalUses, global_of
+from palm.scenario.fake_compatibility.reader_copies import Location, ReaderCopies
+from palm.scenario.fake_compatibility.source_names import imported_files, read_source
 from palm.scenario.model import Scenario
 from palm.scenario.sources import CodeRef
 from palm.sim.libraries.orm_models import is_model
-from palm.sim.user_code.global_uses import Global, GlobalUses
-from palm.sim.user_code.reader_copies import Location, ReaderCopies
 from palm.sim.user_code.shared_modules import SharedModules
-from palm.sim.user_code.source_names import imported_files, read_source
 
 _NO_CONNECTION = re.compile(r"(?i)closed|pool|empty")
+
+
+def analyze_fakes(scenario: Scenario) -> FakeAnalysis:
+    """Return the analysis that decides which copy of a fake's file each service, check and program gets."""
+    return FakeAnalysis(scenario)
+
+
+class FakeAnalysis:
+    """Answers questions about one scenario's fakes. It reads their source only when it is asked."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self._scenario = scenario
+
+    @contextmanager
+    def loading(self, service: str, shared: SharedModules, connections: Collection[Location] = ()) -> Iterator[None]:
+        """Load a service's fake in the `with` block, in either world. It does not share the given `connections`."""
+        plan = _plan(service, self._scenario, needs_copy=bool(connections))
+        files = plan.own_files & shared.modules.keys()
+        copies = ReaderCopies(shared, files, _applications_of(self._scenario), connections) if connections else None
+        if copies is not None:
+            for reader in _readers(self._scenario):
+                copies.add_reader(global_of(reader))
+
+        def link(file: Path, copy: ModuleType) -> None:
+            for name, value in list(vars(copy).items()):
+                if issubclass(type(value), type) and is_model(value):
+                    continue  # its records are in the database, and a linked base class would get each table twice
+                if (file, name) in plan.exported:
+                    shared.export(file, copy, name)
+                elif (file, name) in plan.imported and copies is not None:
+                    copies.link(shared.modules[file], copy, (file, name))
+                elif (file, name) in plan.imported:
+                    shared.link(shared.modules[file], copy, name)
+
+        shared.suspend(files, link)
+        try:
+            yield
+        finally:
+            shared.resume()
+
+    def late_imports(self, shared: SharedModules) -> set[Path]:
+        """Return the files that the functions of the loaded fakes may import while they run."""
+        return imported_files(shared.modules, only_late=True)
+
+    def reader_copies(self, shared: SharedModules, connections: Collection[Location] = ()) -> ReaderCopies:
+        """Start to watch the loaded fakes for connections that checks and programs cannot share."""
+        files = shared.modules.keys() & _copyable_files(self._scenario)
+        return ReaderCopies(shared, files, _applications_of(self._scenario), connections)
+
+    def warnings(self) -> list[str]:
+        """Return a warning for each service whose records a check may look for in the wrong copy."""
+        if not _readers(self._scenario):
+            return []
+        found = [warning for service in _fakes(self._scenario) if (warning := _plan(service, self._scenario).warning)]
+        found += [
+            f"each program gets its own `{variable.name}` of {variable.file.name}, because no fake or check seems to "
+            "use it; create it in the program's function, or name the application as `module:name` to share it"
+            for variable in sorted(self.variables_of_programs())
+        ]
+        return found + [
+            f"a function in {file.name} imports a module by a computed name, and checks and programs may not see what "
+            "a fake records there; import it at the top of the file, or name the application as `module:name`"
+            for file in sorted(_copyable_files(self._scenario))
+            if read_source(file).has_computed_import_in_function
+        ]
+
+    def closed_connection_hint(self, error: str) -> str:
+        """Return a possible cause to append to the error of a check or program, or ""."""
+        if not _NO_CONNECTION.search(error):
+            return ""
+        shared = _files_of(_fakes(self._scenario).values(), self._scenario) & _files_of_readers(self._scenario)
+        if not shared:
+            return ""
+        names = ", ".join(sorted({file.name for file in shared}))
+        return (
+            f"; fakes, checks and programs share the variables of {names}, so if a connection is kept there, another "
+            "of them may hold it or have closed it: open a new one in each function"
+        )
+
+    def is_pool_contested(self, copies: ReaderCopies) -> bool:
+        """Whether a program or another fake may have taken the connections of a fake's pool."""
+
+        def count_users(references: Iterable[CodeRef]) -> int:
+            return sum(map(copies.uses_pool, set(map(global_of, references))))
+
+        if count_users(program.run for program in self._scenario.programs):
+            return True
+        return count_users(_readers(self._scenario)) > 0 and count_users(_fakes(self._scenario).values()) > 1
+
+    def variables_of_programs(self) -> set[Global]:
+        """Return the fakes' variables that several programs use, but no fake or check. These stay private."""
+        if len(self._scenario.programs) < 2 or not _fakes(self._scenario):
+            return set()
+        uses, files = _global_uses(self._scenario), _copyable_files(self._scenario)
+        users = Counter(used for program in self._scenario.programs for used in uses.used_by(global_of(program.run)))
+        common = {used for used in users if users[used] > 1 and used.file in files and uses.is_variable(used)}
+        others = {
+            used
+            for code in (*_fakes(self._scenario).values(), *_checks(self._scenario))
+            for used in uses.used_by(global_of(code))
+        }
+        # A variable that is made from one of these may be another name for a fake's records.
+        shared = {used for used in others if uses.is_variable(used) or uses.definitions[used].is_function}
+        return {variable for variable in common if shared.isdisjoint(uses.used_by(variable))}
 
 
 class _Plan(NamedTuple):
@@ -43,106 +147,14 @@ class _Plan(NamedTuple):
     warning: str = ""
 
 
-@contextmanager
-def loading(
-    service: str, scenario: Scenario, shared: SharedModules, connections: Collection[Location] = ()
-) -> Iterator[None]:
-    """Load a service's fake in the `with` block, in either world. It does not share the given `connections`."""
-    plan = _plan(service, scenario, needs_copy=bool(connections))
-    files = plan.own_files & shared.modules.keys()
-    copies = ReaderCopies(shared, files, applications_of(scenario), connections) if connections else None
-    if copies is not None:
-        for reader in _readers(scenario):
-            copies.add_reader(global_of(reader))
-
-    def link(file: Path, copy: ModuleType) -> None:
-        for name, value in list(vars(copy).items()):
-            if issubclass(type(value), type) and is_model(value):
-                continue  # its records are in the database, and a linked base class would get each table twice
-            if (file, name) in plan.exported:
-                shared.export(file, copy, name)
-            elif (file, name) in plan.imported and copies is not None:
-                copies.link(shared.modules[file], copy, (file, name))
-            elif (file, name) in plan.imported:
-                shared.link(shared.modules[file], copy, name)
-
-    shared.suspend(files, link)
-    try:
-        yield
-    finally:
-        shared.resume()
-
-
-def warnings(scenario: Scenario) -> list[str]:
-    """Return a warning for each service whose records a check may look for in the wrong copy."""
-    if not _readers(scenario):
-        return []
-    found = [warning for service in _fakes(scenario) if (warning := _plan(service, scenario).warning)]
-    found += [
-        f"each program gets its own `{variable.name}` of {variable.file.name}, because no fake or check seems to "
-        "use it; create it in the program's function, or name the application as `module:name` to share it"
-        for variable in sorted(variables_of_programs(scenario))
-    ]
-    return found + [
-        f"a function in {file.name} imports a module by a computed name, and checks and programs may not see what a "
-        "fake records there; import it at the top of the file, or name the application as `module:name`"
-        for file in sorted(copyable_files(scenario))
-        if read_source(file).has_computed_import_in_function
-    ]
-
-
-def closed_connection_hint(error: str, scenario: Scenario) -> str:
-    """Return a possible cause to append to the error of a check or program, or ""."""
-    if not _NO_CONNECTION.search(error):
-        return ""
-    shared = _files_of(_fakes(scenario).values(), scenario) & _files_of_readers(scenario)
-    if not shared:
-        return ""
-    names = ", ".join(sorted({file.name for file in shared}))
-    return (
-        f"; fakes, checks and programs share the variables of {names}, so if a connection is kept there, another of "
-        "them may hold it or have closed it: open a new one in each function"
-    )
-
-
-def is_pool_contested(scenario: Scenario, uses_pool: Callable[[Global], bool]) -> bool:
-    """Whether a program or another fake may have taken the connections of a fake's pool."""
-
-    def count_users(references: Iterable[CodeRef]) -> int:
-        return sum(map(uses_pool, set(map(global_of, references))))
-
-    if count_users(program.run for program in scenario.programs):
-        return True
-    return count_users(_readers(scenario)) > 0 and count_users(_fakes(scenario).values()) > 1
-
-
-def variables_of_programs(scenario: Scenario) -> set[Global]:
-    """Return the variables in the fakes' files that several programs use, but no fake or check. These stay private."""
-    if len(scenario.programs) < 2 or not _fakes(scenario):
-        return set()
-    uses, files = _global_uses(scenario), copyable_files(scenario)
-    users = Counter(used for program in scenario.programs for used in uses.used_by(global_of(program.run)))
-    common = {used for used in users if users[used] > 1 and used.file in files and uses.is_variable(used)}
-    others = {
-        used for code in (*_fakes(scenario).values(), *_checks(scenario)) for used in uses.used_by(global_of(code))
-    }
-    # A variable that is made from one of these may be another name for a fake's records.
-    shared = {used for used in others if uses.is_variable(used) or uses.definitions[used].is_function}
-    return {variable for variable in common if shared.isdisjoint(uses.used_by(variable))}
-
-
-def copyable_files(scenario: Scenario) -> set[Path]:
+def _copyable_files(scenario: Scenario) -> set[Path]:
     """Return the fakes' files, except for those of a fake that is named as a module, which are imported only once."""
     fakes = _fakes(scenario).values()
     return _files_of(fakes, scenario) - _files_of([fake for fake in fakes if fake.module is not None], scenario)
 
 
-def applications_of(scenario: Scenario) -> list[Global]:
+def _applications_of(scenario: Scenario) -> list[Global]:
     return list(map(global_of, _fakes(scenario).values()))
-
-
-def global_of(code: CodeRef) -> Global:
-    return Global(code.file.resolve(), code.class_name)
 
 
 def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Plan:
@@ -150,7 +162,7 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
     earlier = list(fakes)[: list(fakes).index(service)]
     if not earlier:
         return _Plan(set())
-    own_files = _files_of([fakes[service]], scenario) & copyable_files(scenario)
+    own_files = _files_of([fakes[service]], scenario) & _copyable_files(scenario)
     contested = own_files & _files_of(map(fakes.__getitem__, earlier), scenario) & _files_of_readers(scenario)
     if not contested:
         return _Plan(own_files)
@@ -171,7 +183,7 @@ def _plan(service: str, scenario: Scenario, *, needs_copy: bool = False) -> _Pla
 
     own = used_by([fakes[service]])
     # A check that reads `bank.state.charges` does not use the variables of the bank's handlers.
-    read = used_by(_readers(scenario), stop_at=applications_of(scenario))
+    read = used_by(_readers(scenario), stop_at=_applications_of(scenario))
     common = own & used_by(fakes[name] for name in earlier)
     # This may be intended, but with one set of idempotency keys, the second application would ignore its requests.
     warning = _merge_warning(service, filter(uses.is_variable, common & read))
