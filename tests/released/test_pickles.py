@@ -71,6 +71,15 @@ def test_previous_release_loads_current_values(released: str) -> None:  # noqa: 
     assert int(run_in(released, "-c", load, stdin=pickle.dumps(values))) == len(values) > 40
 
 
+@pytest.mark.parametrize("release", RELEASES[-2:])
+def test_testing_tools_load(released: str) -> None:  # noqa: F811  # a fixture
+    """A function is pickled with the name of its module too, as when it is passed to a process pool."""
+    dump = "import pickle, palm.testing as t; pickle.dump({n: getattr(t, n) for n in t.__all__}, open(1, 'wb', 0))"
+    loaded = pickle.loads(run_in(released, "-c", dump))
+    assert "explore" in loaded
+    assert loaded == {name: getattr(palm.testing, name) for name in loaded}
+
+
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
 def test_pickled_values_load_with_every_field(release: str) -> None:
     values = pickle.loads((Path(__file__).with_name("pickles") / f"{release}.pickle").read_bytes())
@@ -117,6 +126,10 @@ def test_other_former_modules_are_not_invented() -> None:
         ("palm.client_core.jobs.job", "palm.messaging.jobs.job"),
         ("palm.observe.ledger", "palm.core.ledger"),
         ("palm.real.etcd", "palm.testbed.etcd"),
+        ("palm.testing.checker.guard", "palm.testing.project.guard"),
+        ("palm.testing.checker.reach.writes", "palm.testing.server_check.reach.writes"),
+        ("palm.testing.explorer.injector", "palm.testing.injection.injector"),
+        ("palm.testing.reproduction.isolation", "palm.testing.reproduction.child_process"),
     ],
 )
 def test_renamed_module_is_imported_once_under_both_names(former: str, current: str) -> None:
