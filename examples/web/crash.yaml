@@ -7,7 +7,7 @@ world:
   hosts: {edge: {}, one: {}, two: {}}
   services:
     db: {url: "postgresql://db/inventory", setup: "inventory.testing:migrate"}
-    bank: {url: "https://bank.example", run: "outside.py:bank"}
+    bank: {url: "https://bank.example", run: "outside:bank"}
     cache: {url: "redis://cache:6379"}
     mail: {url: "smtp://mail.example:25"}
   env:
@@ -34,5 +34,5 @@ expect:
   finally:
     - {check: exactly-once, job: main}
     - {check: custom, run: "inventory.testing:stock_adds_up"}
-    - {check: custom, run: "outside.py:each_order_is_charged_once"}
-    - {check: custom, run: "outside.py:each_order_is_mailed"}
+    - {check: custom, run: "outside:each_order_is_charged_once"}
+    - {check: custom, run: "outside:each_order_is_mailed"}
