@@ -37,6 +37,7 @@ from palm.scenario.script import (
     Step,
     When,
 )
+from palm.scenario.service_links import mark_service
 from palm.scenario.services import check_together
 from palm.scenario.targets import (
     LOCAL,
@@ -129,6 +130,7 @@ class _Names:
 
     def __init__(self, scenario: Scenario) -> None:
         world = scenario.world
+        self.world = world
         self.members = world.registry.members
         self.requires_password = world.registry.auth is not None
         self.hosts = world.hosts
@@ -163,12 +165,18 @@ class _Names:
                 node_at(node, "instances").reject(f"at least one instance for each of its {len(server.hosts)} hosts")
 
     def check_link(self, ends: Ends, node: Node, *, is_link_setting: bool = False) -> None:
-        """Check that both ends of a network link name hosts, zones or registry members that exist.
+        """Check that both ends of a network link name hosts, zones, registry members or services that exist.
 
         Pass `is_link_setting=True` for an entry of the scenario's `links` block, which may not name individual registry
-        members.
+        members or services.
         """
-        for end in (ends.src, ends.dst):
+        services = [end for end in (ends.src, ends.dst) if mark_service(self.world, end) != end]
+        others = [end for end in (ends.src, ends.dst) if end not in services]
+        if services and is_link_setting:
+            node.reject("hosts at both ends of a link", f" ({services[0]} is a service; `service.slow` delays it)")
+        if services and all(map(registry_members_of, others)):
+            node.reject(f"a host, a zone or * at the other end from the service {services[0]}")
+        for end in others:
             if end == "*":
                 continue
             if (member := registry_members_of(end)) is not None:
@@ -180,6 +188,8 @@ class _Names:
             elif end in self.servers:
                 hosts = _format_names(dict.fromkeys(self.servers[end].machines))
                 node.reject("hosts at both ends of a link", f" ({end} is a server; it runs on {hosts})")
+            elif self.services and not is_link_setting:
+                self.check_known("host or service", end, [*self.hosts, *self.services], node)
             else:
                 self.check_known("host", end, self.hosts, node)
 

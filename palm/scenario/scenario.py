@@ -20,6 +20,7 @@ from palm.scenario.model import VERSION as VERSION
 from palm.scenario.model import Scenario as Scenario
 from palm.scenario.parsers import parse_block, schema_of
 from palm.scenario.references import check_references
+from palm.scenario.service_links import mark_services
 from palm.scenario.yaml_strict import YamlMapping
 
 
@@ -41,7 +42,7 @@ def parse(text: str, file: str = "scenario") -> Scenario:
     root = apply_calibration(root)
     scenario = parse_block(root, Scenario, description="scenario")
     check_references(scenario, root)
-    return replace(scenario, file=file)
+    return replace(mark_services(scenario), file=file)
 
 
 def schema() -> dict[str, Any]:

@@ -7,17 +7,33 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from palm.scenario.actions import Action
 from palm.scenario.actions.links import Cut, Heal
+from palm.scenario.model import Scenario
 from palm.scenario.script import Step
+from palm.scenario.targets import REGISTRY
+from palm.scenario.world import WorldBlock
 from palm.sim.rules import SERVICE_PREFIX, Ends
 
 NOTE = (
     "`*` does not include services, and `cut` is the only link fault that affects one: to partition a host from a "
     "service, name the service in a `cut`; to delay its requests, use `service.slow`"
 )
+
+
+def mark_services(scenario: Scenario) -> Scenario:
+    """Return the scenario with `SERVICE_PREFIX` at each end of its script's links that names a service."""
+    mark = partial(mark_service, scenario.world)
+    return replace(scenario, script=tuple(with_link_ends(step, mark) for step in scenario.script))
+
+
+def mark_service(world: WorldBlock, end: str) -> str:
+    """Return one end of a link, with `SERVICE_PREFIX` if it names a service and nothing else."""
+    is_taken = end == REGISTRY or end in world.hosts or end in world.servers
+    return SERVICE_PREFIX + end if end in world.services and not is_taken else end
 
 
 def with_link_ends(step: Step, resolve: Callable[[str], str]) -> Step:
@@ -31,6 +47,12 @@ def with_link_ends(step: Step, resolve: Callable[[str], str]) -> Step:
 def services_in(link: Ends) -> list[str]:
     """Return the names of the services at the link's ends."""
     return [end.removeprefix(SERVICE_PREFIX) for end in (link.src, link.dst) if end.startswith(SERVICE_PREFIX)]
+
+
+def notes_on_services(scenario: Scenario) -> list[str]:
+    """Return `NOTE` if it concerns a step that the scenario's author has written."""
+    written = [step.action for step in scenario.script if not step.random_faults]
+    return [NOTE] if scenario.world.services and any(map(leaves_services_out, written)) else []
 
 
 def leaves_services_out(action: Action) -> bool:

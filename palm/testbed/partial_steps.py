@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from palm.scenario import actions
-from palm.scenario.actions.links import Throttle
+from palm.scenario.actions.links import Reset, Throttle
 from palm.scenario.actions.processes import Drift, Freeze, JumpClock, StarveCpu
 from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.actions.services import ServiceDown
 from palm.scenario.run.steps import Script
 from palm.scenario.scenario import Scenario
+from palm.scenario.service_links import services_in
 from palm.testbed.collector import Collector
 from palm.testbed.instances import InstanceSlot
 
@@ -28,6 +29,8 @@ def describe_partial_steps(scenario: Scenario, script: Script[InstanceSlot], col
 def _omissions(
     action: actions.Action, targets: Sequence[str], scenario: Scenario, collector: Collector
 ) -> Iterator[str]:
+    if isinstance(action, actions.LinkFault | Reset) and services_in(action.link):
+        return  # it does the same in both worlds
     parents = sorted(collector.parent_instances.intersection(targets))
     if isinstance(action, JumpClock | Drift):
         yield "changed only PALM's own clocks, and not those that your code reads: test those with --world sim"

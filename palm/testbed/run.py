@@ -23,6 +23,7 @@ from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_de
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
+from palm.scenario.service_links import notes_on_services
 from palm.sim.history import History, results_of
 from palm.sim.kernel import NANOSECONDS
 from palm.testbed.capabilities import ignored_settings, unsupported_parts
@@ -133,7 +134,7 @@ def run_real(
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
         repeated=repeated,
-        notes=(*testbed.notes, *notes_of(checks)),
+        notes=(*testbed.notes, *notes_on_services(scenario), *notes_of(checks)),
         wall_s=time.perf_counter() - begin,
     )
 

@@ -19,12 +19,14 @@ from palm.core.message import Peer
 from palm.errors import HarnessError
 from palm.net.children.fork_server import ForkServer
 from palm.scenario import actions
+from palm.scenario.actions.links import Cut
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.administration import revoke
 from palm.scenario.primitives import ActionResult, Undo, count_from_now
 from palm.scenario.run.simulation import compare_views
 from palm.scenario.scenario import Scenario
+from palm.scenario.service_links import services_in
 from palm.scenario.sources import CodeRef
 from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Entry, EntryKind
@@ -83,7 +85,6 @@ class RealTestbed:
         """The first error that invalidates the run, if any."""
         self._scenario = scenario
         self._services = services
-        self._variables = services.variables()
         self._folder = folder
         self._record = record and os.path.abspath(record)
         self._started: dict[Peer, RunProcess] = {}
@@ -255,6 +256,8 @@ class RealTestbed:
         return self._begin_step(step, _running_processes(instances))
 
     def inject_into_network(self, step: str, fault: actions.NetworkFault) -> ActionResult:
+        if isinstance(fault, Cut) and services_in(fault.link):
+            return self._services.cut(fault.link)
         if actions.has_duration(fault):
             self._active_steps[step] = None
         return self._begin_step(step, self._started.values())
@@ -307,7 +310,7 @@ class RealTestbed:
             etcd=list(self._etcd.endpoints),
             folder=str(self._folder),
             tokens={step: tokens.fd for step, tokens in self._tokens.items()},
-            variables=self._variables,
+            variables=self._services.variables(slot.machine),
             server=slot.server,
             index=slot.index,
             incarnation=slot.starts,

@@ -101,6 +101,8 @@ class Recording:
         self.named_jobs: dict[str, RecordedJob] = {}
         self.scheduled = 0
         """The number of `Simulation.at` actions that have not run yet."""
+        self.held_service_traffic = False
+        """Whether a cut has made traffic with a service wait, which may concern a thread and not a message."""
         self.seed = kernel.seed
         self._entries = recorder.entries
         self.timeline = timeline
@@ -135,7 +137,7 @@ class Recording:
     def had_no_effective_fault(self) -> bool:
         """Whether the test injected at least one fault, but no injected fault affected a message."""
         faults = [fault for fault in self.faults if fault.server is None]
-        if not (faults or self.scheduled) or self.steps or self.timeline.is_full:
+        if not (faults or self.scheduled) or self.steps or self.held_service_traffic or self.timeline.is_full:
             return False
         executions = self.timeline.executions
         if len({execution.message for execution in executions}) < len(executions):

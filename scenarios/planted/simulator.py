@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import remove_statements, replace_name
+from palm.lab.mutation import remove_statements, replace_name, replace_result
 from palm.lab.planted import Planted
 
 BUGS = (
@@ -26,5 +26,12 @@ BUGS = (
         remove_statements("call_soon"),
         "a client that failed to start keeps its process, which makes the next attempt fail",
         {"calls/first-use": "exactly-once"},
+    ),
+    Planted(
+        "cut-spares-services",
+        "sim.services.cuts:Gate._cuts",
+        replace_result("[]"),
+        "a host that is cut off from a service still reaches it",
+        {"services/lease": "custom"},
     ),
 )

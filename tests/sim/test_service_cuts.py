@@ -183,6 +183,7 @@ def test_connecting_waits_for_the_heal_or_the_timeout_of_the_library(library):
         assert not isinstance(patient[0], Exception)
         assert count_writes() == 2
         assert all(cut.hits for cut in cuts)
+    assert not sim.recording.had_no_effective_fault
 
 
 LINKS = {

@@ -8,7 +8,7 @@ from typing import NamedTuple, Sequence
 
 from palm.core.route import Branching, Route
 from palm.scenario import actions
-from palm.scenario.actions.links import Heal, Reset
+from palm.scenario.actions.links import SERVICE_CUT_TEXT, Cut, Heal, Reset
 from palm.scenario.actions.processes import Cancel, Crash, MarkFault, Scale
 from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.checkers import Verdict
@@ -16,6 +16,7 @@ from palm.scenario.run.frame_log import FrameLog
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step
+from palm.scenario.service_links import services_in
 from palm.scenario.units import format_seconds
 from palm.sim.history import ENDS, EntryKind, History, Interval
 from palm.sim.network import Ends
@@ -94,7 +95,8 @@ def describe_fault(step: Step, history: History, frame_log: FrameLog) -> str:
     down = ", and was down" if died else ""
     duration = f"{down} for {format_seconds(end - begin)}" if end > begin else ""
     affected = history.touched.get(step.id, 0)
-    report_text = step.action.report_text
+    is_service_cut = isinstance(step.action, Cut) and services_in(step.action.link)
+    report_text = SERVICE_CUT_TEXT if is_service_cut else step.action.report_text
     action = report_text.template.format(_describe_target(step.action, frame_log.targets.get(step.id, ()), affected))
     effect = f": {_count(affected, report_text.singular, report_text.plural)}" if report_text.singular else ""
     effect = effect if affected else "; it had no effect"

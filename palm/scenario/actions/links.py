@@ -20,12 +20,15 @@ from palm.sim import network
 from palm.sim.draws import Distribution
 
 LINK = scalar("a link such as one -> two or zone:a <-> registry", parse_link, pattern=LINK_PATTERN)
+SERVICE_CUT_TEXT = ReportText("{} was cut", "transmission had to wait", "transmissions had to wait")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
     """Drops all traffic on the selected network links, without notifying either end. The partition lasts until a `heal`
     action ends it, its `for` duration expires, or the scenario's fault-free final phase begins.
+
+    One end may be a service of `world.services`. Its traffic is not dropped, but waits until the partition ends.
     """
 
     report_text: ClassVar[ReportText] = ReportText(

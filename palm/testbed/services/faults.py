@@ -1,4 +1,4 @@
-"""Makes a real service unavailable or slow, through a proxy in the scenario runner.
+"""Makes a real service unavailable, slow or unreachable, through a proxy in the scenario runner.
 
 During an outage the proxy's port is closed, because clients treat a refused connection differently from a broken one.
 The kernel tells nobody of a refusal, so the servers count their own attempts: a fault must be known to have had effect.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Any
 from palm.scenario.primitives import ActionResult, count_from_now
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.service import LOOPBACK
-from palm.testbed.proxy import Proxy
+from palm.testbed.services.cuts import CuttableProxy, Gate
 
 
 class ServiceProxy:
@@ -28,7 +29,8 @@ class ServiceProxy:
 
     def __init__(self, port: int, service_port: int, folder: Path, *, clients_count_attempts: bool) -> None:
         self.port = port
-        self._make_proxy = partial(Proxy, f"{LOOPBACK}:{service_port}", port)
+        self._requests, self._replies = Gate(), Gate()
+        self._make_proxy = partial(CuttableProxy, f"{LOOPBACK}:{service_port}", port, self._requests, self._replies)
         self._proxies = [self._make_proxy().start()]
         """The last is the current one. Each outage closes one."""
         self._closing: list[asyncio.Task[None]] = []
@@ -48,7 +50,8 @@ class ServiceProxy:
             refused = count_from_now(lambda: self._attempts.stat().st_size)
         else:
             refused = count_from_now(lambda: proxy.accepted)
-        return ActionResult.until_ended(lambda: broken + refused(), self._end_outage)
+        # Of overlapping faults whose ends compare equal, as bound methods do, the script ends only the last.
+        return ActionResult.until_ended(lambda: broken + refused(), partial(self._end_outage))
 
     def slow_down(self, delay_ns: int) -> ActionResult:
         self._delays_ns.append(delay_ns)
@@ -56,8 +59,25 @@ class ServiceProxy:
         delayed = count_from_now(lambda: sum(proxy.delayed_answers for proxy in self._proxies))
         return ActionResult.until_ended(delayed, partial(self._end_delay, delay_ns))
 
+    def cut_requests(self) -> ActionResult:
+        """Make requests and new connections wait."""
+        return self._cut(
+            self._requests, lambda: self._requests.held + sum(proxy.count_dropped_syns() for proxy in self._proxies)
+        )
+
+    def cut_replies(self) -> ActionResult:
+        return self._cut(self._replies, lambda: self._replies.held)
+
     async def aclose(self) -> None:
         await asyncio.gather(*self._closing, self._proxies[-1].aclose())
+
+    def _cut(self, gate: Gate, count_held: Callable[[], int]) -> ActionResult:
+        self._add_cuts(gate, 1)
+        return ActionResult.until_ended(count_from_now(count_held), partial(self._add_cuts, gate, -1))
+
+    def _add_cuts(self, gate: Gate, count: int) -> None:
+        gate.cuts += count
+        self._proxies[-1].apply_cuts()
 
     def _end_outage(self) -> None:
         self._outages -= 1

@@ -9,18 +9,23 @@ from contextlib import AsyncExitStack, closing
 from email.message import EmailMessage
 from functools import cached_property
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import getproxies
 
 from palm.errors import ScenarioError
 from palm.scenario.actions import AvailabilityFault
+from palm.scenario.actions.links import Cut
 from palm.scenario.actions.services import ServiceSlow
 from palm.scenario.postgres_urls import replace_urls
 from palm.scenario.primitives import ActionResult
 from palm.scenario.scenario import Scenario
 from palm.scenario.service_addresses import fill_placeholders, redirect
+from palm.scenario.service_links import services_in
 from palm.scenario.services import Address, ServiceBlock
+from palm.scenario.targets import covers
+from palm.sim.rules import SERVICE_PREFIX, Ends
 from palm.sim.services.service import LOOPBACK
 from palm.testbed.etcd import Ports
 from palm.testbed.services import redis
@@ -64,8 +69,10 @@ class RealServices:
         self._stack = stack
         self._started: dict[Address, int] = {}
         self._inboxes: dict[Address, list[EmailMessage]] = {}
-        self._proxies: dict[int, ServiceProxy] = {}
-        """By the service's port. Only a service that the script names has one."""
+        self._proxies: dict[tuple[int, str | None], ServiceProxy] = {}
+        """By the service's port and its clients' host. Only a service that the script names has any: one for each host
+        if it is cut, and one under None, for all other clients, if it is down or slow.
+        """
 
     async def start(self) -> None:
         self._files.mkdir()
@@ -75,19 +82,19 @@ class RealServices:
                 self.mail[name] = self._inboxes[service.address]
         for step in self._scenario.script:
             if isinstance(step.action, AvailabilityFault):
-                self._add_proxy(self._port_of(step.action))
+                self._add_proxy(self._port_of(step.action), None)
+            elif isinstance(step.action, Cut):
+                for name, host in product(services_in(step.action.link), self._scenario.world.hosts):
+                    self._add_proxy(self.ports[name], host)
 
     @property
     def database_url(self) -> str:
         """The URL by which user code reaches the database, or "" if there is none."""
-        if self._database.port is None:
-            return ""
-        login_and_host = self._database.netloc.rpartition(":")[0]
-        return self._database._replace(netloc=f"{login_and_host}:{self._front_of(self._database.port)}").geturl()
+        return self._database_url_on(None)
 
-    def variables(self) -> dict[str, str]:
-        """Return `world.env` with the run's own services and directory."""
-        variables = {name: self._resolve(value) for name, value in self._scenario.world.env.items()}
+    def variables(self, host: str | None = None) -> dict[str, str]:
+        """Return `world.env` with the run's own directory, and the services' addresses for the processes of `host`."""
+        variables = {name: self._resolve(value, host) for name, value in self._scenario.world.env.items()}
         if self.mail:
             variables[_CERTIFICATES] = str(self._certificates)
         has_proxy = getproxies() or any(name.lower().endswith("_proxy") for name in variables)
@@ -99,8 +106,22 @@ class RealServices:
         return variables
 
     def inject(self, fault: AvailabilityFault) -> ActionResult:
-        proxy = self._proxies[self._port_of(fault)]
-        return proxy.slow_down(fault.by_ns) if isinstance(fault, ServiceSlow) else proxy.go_down()
+        proxies = [proxy for (port, _), proxy in self._proxies.items() if port == self._port_of(fault)]
+        if isinstance(fault, ServiceSlow):
+            return ActionResult.combine(proxy.slow_down(fault.by_ns) for proxy in proxies)
+        return ActionResult.combine(proxy.go_down() for proxy in proxies)
+
+    def cut(self, link: Ends) -> ActionResult:
+        """Partition the hosts at one end of the link from the service at its other end."""
+        [name] = services_in(link)
+        service, world, results = SERVICE_PREFIX + name, self._scenario.world, []
+        for host in world.hosts:
+            proxy = self._proxies[self.ports[name], host]
+            if covers(link, Ends(host, service), world.zones):
+                results.append(proxy.cut_requests())
+            if covers(link, Ends(service, host), world.zones):
+                results.append(proxy.cut_replies())
+        return ActionResult.combine(results)
 
     async def _start_service(self, service: ServiceBlock) -> int:
         """Return the service's port. Services with the same declared host and port share a server."""
@@ -125,14 +146,15 @@ class RealServices:
 
         return make_tls_context(self._certificates, self._scenario.world.env.get(_CERTIFICATES))
 
-    def _add_proxy(self, port: int) -> None:
-        if port in self._proxies:
+    def _add_proxy(self, port: int, host: str | None) -> None:
+        if (port, host) in self._proxies:
             return
         # libpq and servers in other languages do not connect through Python's sockets.
         has_programs = any(server.run.command for server in self._scenario.world.servers.values())
         is_python = port != self._database.port and not has_programs
-        self._proxies[port] = ServiceProxy(self._reserve_port(), port, self._folder, clients_count_attempts=is_python)
-        self._stack.push_async_callback(self._proxies[port].aclose)
+        proxy = ServiceProxy(self._reserve_port(), port, self._folder, clients_count_attempts=is_python)
+        self._proxies[port, host] = proxy
+        self._stack.push_async_callback(proxy.aclose)
 
     def _reserve_port(self) -> int:
         return self._stack.enter_context(closing(Ports(1))).numbers[0]
@@ -141,17 +163,24 @@ class RealServices:
         names_by_url = {service.url: name for name, service in self._declared.items()}
         return self.ports[names_by_url.get(fault.service, fault.service)]
 
-    def _front_of(self, port: int) -> int:
-        """Return the port to which a service's clients connect."""
-        return self._proxies[port].port if port in self._proxies else port
+    def _front_of(self, port: int, host: str | None) -> int:
+        """Return the port to which a service's clients on the host connect."""
+        proxy = self._proxies.get((port, host)) or self._proxies.get((port, None))
+        return port if proxy is None else proxy.port
 
-    def _resolve(self, value: str) -> str:
-        value = redirect(value, {address: self._front_of(port) for address, port in self._started.items()})
+    def _database_url_on(self, host: str | None) -> str:
+        if self._database.port is None:
+            return ""
+        login_and_host = self._database.netloc.rpartition(":")[0]
+        return self._database._replace(netloc=f"{login_and_host}:{self._front_of(self._database.port, host)}").geturl()
+
+    def _resolve(self, value: str, host: str | None) -> str:
+        value = redirect(value, {address: self._front_of(port, host) for address, port in self._started.items()})
         for name, service in self._declared.items():
             if service.database is None:
-                url = redirect(service.url, {service.address: self._front_of(self.ports[name])})
+                url = redirect(service.url, {service.address: self._front_of(self.ports[name], host)})
             else:
-                url = self.database_url
+                url = self._database_url_on(host)
                 value = replace_urls(value, service.database, url)
             value = fill_placeholders(value, name, service, url)
         return value.replace("{folder}", str(self._files))
