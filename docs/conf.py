@@ -20,7 +20,7 @@ include_patterns = [
     "docs/*.md",
     "docs/reference/*.md",
     "docs/internals/*.md",
-    *(f"{folder}/README.md" for folder in ("examples", "java", "javascript", "protos")),
+    *(f"{folder}/README.md" for folder in ("bench", "bench/check", "examples", "java", "javascript", "protos")),
 ]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
