@@ -85,9 +85,9 @@ class Rule:
     action: Action
     hits: int = 0
     active: bool = True
-    _held: list[Callable[[], None]] = field(default_factory=list)
+    _held: list[Callable[[], object]] = field(default_factory=list)
 
-    def on_removal(self, callback: Callable[[], None]) -> None:
+    def on_removal(self, callback: Callable[[], object]) -> None:
         """Internal: call `callback` when the fault ends."""
         self._held.append(callback)
 

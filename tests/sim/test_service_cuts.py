@@ -321,3 +321,14 @@ def test_note_explains_a_link_fault_that_leaves_services_out(action, link, write
         sim.inject(action, link=link, seconds=5)
         sim.run(3)
     assert (count_writes(), take_notes()) == (writes, notes)
+
+
+@pytest.mark.parametrize("write", [with_redis, with_async_redis])
+def test_process_that_dies_while_connecting_writes_nothing_after_the_heal(write):
+    with Simulation() as sim:
+        count_writes = declare(sim, "cache:6379")
+        ended = start(sim, later(write, 60))
+        sim.cut("holder[0] <-> cache:6379", seconds=3)
+        sim.at(2, lambda: sim.crash("holder[0]"))
+        sim.run(4)
+    assert (ended, count_writes()) == ([], 0)
