@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from palm.core.delivery.joins import Join
 from palm.core.effect import (
+    Dial,
     Effect,
     HangUp,
     LogWarning,
@@ -22,10 +23,12 @@ from palm.core.effect import (
 )
 from palm.core.event import (
     BatchReceived,
+    Bounced,
     ControlReceived,
     Deposed,
     Elected,
     Event,
+    InstanceDown,
     InstancesListed,
     InstanceUp,
     Persisted,
@@ -117,6 +120,10 @@ class World:
         self.started_count = 0
         self.processes: dict[Peer, Process] = {}
         self.alive: dict[Peer, Instance] = {}
+        self.dead: dict[Peer, tuple[Instance, int]] = {}
+        """The crashed instances that are still registered, and when their leases expire."""
+        self.dials: dict[tuple[object, Peer], list[int]] = {}
+        """The times at which each primary has dialed each of them."""
         self.callers: dict[Peer, Codec] = {}
         self.replies: list[tuple[Peer, Batch]] = []
         """The answers to callers that the test has not read yet."""
@@ -157,11 +164,14 @@ class World:
                     self.wires.setdefault((at, peer), []).extend(process.codec.encode([batch]))
                 case SendControl(peer, control):
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
+                case Dial(peer) if peer in self.dead and process.node.primary is not None:
+                    self.dials.setdefault((process.node.primary, peer), []).append(self.now)
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
                 case WatchServer():
                     process.watched_servers = True
-                    process.registry_events += [(self.now, InstanceUp(instance)) for instance in self.alive.values()]
+                    registered = [*self.alive.values(), *(instance for instance, _ in self.dead.values())]
+                    process.registry_events += [(self.now, InstanceUp(instance)) for instance in registered]
                     process.registry_events.append((self.now, InstancesListed(SERVER)))
                 case PublishRole(role, term):
                     self.alive[at] = replace(self.alive[at], role=role, term=term)
@@ -177,6 +187,9 @@ class World:
     def pass_time(self, ns: int) -> None:
         """Advance time in small steps, so that no process appears to have been paused."""
         self.now += ns
+        for peer in [peer for peer, (_, expires_at) in self.dead.items() if expires_at <= self.now]:
+            del self.dead[peer]
+            self.broadcast(InstanceDown(SERVER, peer))
         for peer, process in list(self.processes.items()):
             self.perform(peer, process.harness.advance(ns=self.now - process.harness.now))
 
@@ -184,6 +197,10 @@ class World:
         if dst in self.callers:
             decoded = self.callers[dst].decode(frame)
             self.replies += [(dst, batch) for batch in decoded] if isinstance(decoded, list) else []
+        elif dst in self.dead and src in self.processes:
+            decoded = Codec().decode(frame)
+            for batch in decoded if isinstance(decoded, list) else ():
+                self.post(src, Bounced(dst, batch, "the connection was refused"))
         elif dst in self.processes and (self.partitioned not in (src, dst) or src in self.callers):
             decoded = self.processes[dst].codec.decode(frame)
             for event in (

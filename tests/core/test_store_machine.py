@@ -30,7 +30,7 @@ from palm.testing.harness import NS
 from palm.wire import store as words
 from palm.wire.codec import Codec
 from tests.core.nodes import peer_of
-from tests.core.store_world import SERVER, Disk, World, rows_of
+from tests.core.store_world import LEASE_NS, SERVER, Disk, World, rows_of
 from tests.support.examples import scaled
 from tests.support.planted import planted
 from tests.support.rare_states import reach
@@ -278,7 +278,7 @@ class Stores(RuleBasedStateMachine):
         self.world.partitioned = alive[which] if which < len(alive) else None
 
     @rule(which=SOME, synced=st.booleans(), again=st.booleans())
-    def crash(self, which: int, synced: bool, again: bool) -> None:
+    def crash(self, which: int, synced: bool, again: bool, stays_registered: bool = False) -> None:
         """Crash an instance. Its pending write may or may not have reached the disk."""
         world = self.world
         # Limit in docs/store.md: "A write is lost only if all of those replicas are lost, or in one rare case after
@@ -288,14 +288,26 @@ class Stores(RuleBasedStateMachine):
         process = world.processes.pop(peer)
         if process.persists:
             reach("a crash during a write to disk")
-        del world.alive[peer]
+        instance = world.alive.pop(peer)
         if synced and process.disk is not None and process.persists:
             process.disk.write(process.persists[0])
         world.delayed_writes += [ask for ask in process.registry_requests if isinstance(ask, WriteReplicaSet)]
         world.wires = {ends: frames for ends, frames in world.wires.items() if peer not in ends}
-        world.broadcast(InstanceDown(SERVER, peer))
+        if stays_registered:
+            world.dead[peer] = instance, world.now + LEASE_NS
+        else:
+            world.broadcast(InstanceDown(SERVER, peer))
         if again:
             world.start(process.disk)
+
+    @rule(count=st.integers(1, 5))
+    def restart_quickly(self, count: int) -> None:
+        """Restart the oldest instances in turn, faster than their leases expire."""
+        for _ in range(count):
+            self.crash(0, synced=False, again=True, stays_registered=True)
+        if len(self.world.dead) >= primary.REPLICA_COUNT:
+            reach("more dead instances are registered than the primary needs backups")
+        self.run_without_faults(12)
 
     def is_needed(self, peer: Peer) -> bool:
         """Whether the instance holds the last in-sync replica, now or once a pending write takes effect."""
@@ -341,6 +353,12 @@ class Stores(RuleBasedStateMachine):
             if (replica := process.node.replica).name in listed:
                 item = replica.store.items.get(KEY)
                 assert (len(item.value) if item else 0) >= self.length, f"{replica.name} lacks an acknowledged write"
+
+    @invariant()
+    def dead_instances_are_not_dialed_in_a_loop(self) -> None:
+        """A primary may dial one to watch it, to recover, and to make it a backup, and then only after a pause."""
+        for (_, peer), times in self.world.dials.items():
+            assert len(times) <= 3 + (times[-1] - times[0]) // primary.REDIAL_AFTER_NS, f"{peer} is dialed in a loop"
 
     # -- healed -------------------------------------------------------------------------------------------------------
 
@@ -393,6 +411,7 @@ TestStores.pytestmark = [
         "a crash during a write to disk",
         "a delayed write to the registry",
         "callers write while a replica joins",
+        "more dead instances are registered than the primary needs backups",
     )
 ]
 TestStores.settings = settings(SETTINGS, max_examples=scaled(160))
