@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
-from palm.sim.libraries.wrappers import Opener, Redirect, SetAttribute, statement_among
+from palm.sim.libraries.wrappers import Opener, Redirect, SetAttribute, resembling, statement_among
 
 PRIVATE_NAMES = {
     "asyncpg.connect_utils:_parse_connect_arguments": "it combines the URL, the arguments and the environment",
@@ -42,7 +42,6 @@ def watch_statements(on_statement: Callable[[Any, str, Callable[[str], Any]], Aw
     real_fetchval, prepared = asyncpg.Connection.fetchval, asyncpg.prepared_stmt.PreparedStatement
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(real)
         async def method(self: Any, /, *args: Any, **options: Any) -> Any:
             __tracebackhide__ = True
             connection, sql = self, statement_among(args, options)
@@ -51,7 +50,8 @@ def watch_statements(on_statement: Callable[[Any, str, Callable[[str], Any]], Aw
             await on_statement(connection, str(sql), partial(real_fetchval, connection))
             return await real(self, *args, **options)
 
-        return method
+        # The methods of a prepared statement are plain functions that return a coroutine.
+        return resembling(real, lambda *args, **options: method(*args, **options))
 
     for kind in (asyncpg.Connection, prepared):
         for name in ("execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval"):

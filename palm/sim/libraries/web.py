@@ -36,9 +36,9 @@ def wrap_calls(wrap: Wrap, class_name: str, module: Any) -> None:
     kind = getattr(module, class_name)
     real = kind.__call__
 
-    def call(app: Any, *args: Any, **options: Any) -> Any:
+    def call(self: Any, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        return wrap(app, partial(real, app))(*args, **options)
+        return wrap(self, partial(real, self))(*args, **options)
 
     kind.__call__ = resembling(real, call)
 

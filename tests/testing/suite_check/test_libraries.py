@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 from tests.testing.suite_check.projects import SHOP, SHOP_TESTS, check
 
 VIEWS = """
@@ -243,3 +246,59 @@ def test_refused_request_on_the_tests_connection_is_not_committed(tmp_path):
     found = check(tmp_path, shop=app, test_shop=tests)
 
     assert found.summary == "0 errors, 0 questions. Checked 2 of 2 endpoints that wrote.", found
+
+
+CLASSIFIES_AROUND_THE_HOOKS = """
+import inspect, sys
+from contextlib import suppress
+
+import django.conf
+django.conf.settings.configure()
+
+from palm.sim.user_code.patching import imports
+from palm.sim.user_code.processes.forking import is_application, is_application_class
+from palm.testing.isolation.web_tests import _is_wrapper
+from palm.testing.suite_check import scheduler
+
+hooks = []
+scheduler.when_imported = lambda new, on_error: hooks.append(new)
+scheduler.Scheduler(checks_all=True)
+for name in (name for new in hooks for name in new):
+    with suppress(ImportError):
+        __import__(name)
+import fastapi, flask
+packages = {name.partition(".")[0] for new in hooks for name in new} | {"fastapi"}
+
+def classify():
+    is_application_class.cache_clear()
+    found = {}
+    for module in [name for name in sys.modules if name.partition(".")[0] in packages]:
+        for name, value in list(vars(sys.modules[module]).items()):
+            members = {"": value}
+            if issubclass(type(value), type):
+                found[f"{module}.{name}"] = is_application_class(value), _is_wrapper(value)
+                members = vars(value)
+            for attribute, member in members.items():
+                if type(member) is type(classify):
+                    kind = is_application(member), inspect.iscoroutinefunction(member), _is_wrapper(member)
+                    found[f"{module}.{name} {attribute}"] = kind
+    return found
+
+before, call = classify(), flask.Flask.__call__
+for new in hooks:
+    imports.when_imported(new)
+after = classify()
+assert flask.Flask.__call__ is not call
+for name in "flask.Flask", "fastapi.FastAPI", "starlette.applications.Starlette", *(
+    f"django.core.handlers.{kind}.{kind.upper()}Handler" for kind in ("wsgi", "asgi")
+):
+    assert before[name][0], name
+changed = {name: (kind, after.get(name)) for name, kind in before.items() if after.get(name) != kind}
+assert not changed, changed
+"""
+
+
+def test_hooks_do_not_change_how_a_class_or_function_is_classified():
+    """The state of an application that is not recognized would be shared by all processes, which hides its races."""
+    done = subprocess.run([sys.executable, "-c", CLASSIFIES_AROUND_THE_HOOKS], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr

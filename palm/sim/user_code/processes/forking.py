@@ -21,6 +21,7 @@ from palm.sim.user_code.environment import current_environment, outside_user_cod
 from palm.sim.user_code.processes.mutable_parts import Contents, library_globals
 from palm.sim.user_code.unsupported.refusals import KAFKA_CLIENT
 from palm.sim.user_code.unsupported.refused_calls import refusal
+from palm.sim.user_code.user_files import is_palm_file
 
 MAX_ARRAY_BYTES = 1 << 20
 """The size above which a NumPy array stays shared. Such arrays are usually read-only data, such as weights."""
@@ -204,5 +205,8 @@ def is_application_class(kind: type) -> bool:
 def _takes_requests(function: object) -> bool:
     if type(function) is not FunctionType:
         return False
+    # `pytest --palm-check` wraps the `__call__` of each framework, which hides its parameters.
+    if is_palm_file(function.__code__.co_filename) and _takes_requests(vars(function).get("__wrapped__")):
+        return True
     parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
     return parameters[-3:] == ("scope", "receive", "send") or parameters[-2:] == ("environ", "start_response")
