@@ -6,10 +6,14 @@ Whether he would depends on the test's rows, so such a pair is never left out be
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from palm.testing.suite_check.databases.rows import DatabaseCopy
-from palm.testing.suite_check.recording.requests import Request
+from palm.testing.suite_check.recording.requests import Request, words_in, writes_in
+
+_MAY_WRITE_OTHERS = re.compile(r"(?is).*\b(DELETE\s+FROM|TRUNCATE|REPLACE\s+INTO)\b|\s*WITH\b.*\b(INSERT|UPDATE)\b")
+"""A deletion may cascade, and `WITH` may hold several writes."""
 
 
 class LastSeats:
@@ -39,7 +43,23 @@ class LastSeats:
         winner = self._winners.get(request.endpoint_key)
         if winner is None or winner.is_asgi != request.is_asgi:
             return None
-        return winner if request.database in (None, winner.database) else None
+        if request.database not in (None, winner.database):
+            return None
+        return winner if _may_depend_on(winner, request) else None
+
+
+def _may_depend_on(winner: Request, loser: Request) -> bool:
+    """Whether the winner may have caused the refusal. Invalid input is refused without reading its writes."""
+    if loser.has_used_cache or is_repetition(winner, loser):
+        return True
+    read = words_in(loser.statements)
+    indirect = words_in(winner.copies[0].indirect_names)
+    written = {write.table for sql in winner.statements for write in writes_in(sql)}
+    if read & (written | indirect):
+        return True
+    is_indirect = bool(words_in(winner.statements) & indirect)
+    may_have_written_others = is_indirect or any(map(_MAY_WRITE_OTHERS.match, winner.statements))
+    return may_have_written_others and bool(read & {"select", "insert", "update", "delete"})
 
 
 def with_losers_rows(winner: Request, loser: Request) -> DatabaseCopy | None:

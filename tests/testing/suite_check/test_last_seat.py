@@ -1,5 +1,9 @@
 """A write is overlapped with the refused request that follows it, although that one wrote nothing."""
 
+import re
+
+import pytest
+
 from tests.testing.suite_check.projects import check
 
 CLUB = """
@@ -105,3 +109,80 @@ def test_second_half_of_the_budget_is_kept_for_new_endpoints(tmp_path):
     options = "-k 'stranger or safe' --palm-check-budget 10"
     checked = check(tmp_path, options, club=ON_SQLITE, test_club=tests, conftest=conftest)
     assert checked.summary.endswith("Checked 2 of 2 endpoints that wrote."), checked
+
+
+HALL = """
+import {driver}
+from contextlib import closing
+
+import fakeredis
+from django.core.cache.backends.locmem import LocMemCache
+from flask import Flask
+
+app, redis, cache = Flask(__name__), fakeredis.FakeRedis(), LocMemCache("", {{}})
+
+def run(sql):
+    with closing({driver}.connect({address!r})) as db:
+        cursor = db.execute(sql)
+        rows = cursor.description and cursor.fetchall()
+        db.commit()
+    return rows
+
+IS_FULL = {{
+    "invalid": lambda person: run("SELECT 1 FROM logins") and person == "bob",
+    "unread": lambda person: person == "bob",
+    "table": lambda person: run('SELECT 1 FROM "seats"'),
+    "view": lambda person: run("SELECT 1 FROM taken"),
+    "function": lambda person: run("SELECT is_full()")[0][0],
+    "trigger": lambda person: run("SELECT 1 FROM tally"),
+    "redis": lambda person: redis.get("full"),
+    "pipeline": lambda person: redis.pipeline().get("full").execute()[0],
+    "cache": lambda person: cache.get("full"),
+}}
+
+@app.post("/<how>/<person>")
+def book(how, person):
+    if IS_FULL[how](person):
+        return "", 409
+    run(f"INSERT INTO {{'tallied' if how == 'trigger' else 'seats'}} VALUES ('{{person}}')")
+    if how in ("redis", "pipeline", "cache"):
+        (cache if how == "cache" else redis).set("full", 1)
+    return "", 201
+"""
+
+HALL_TESTS = """
+import pytest
+from hall import app, cache, redis, run
+from palm.testing.suite_check.scheduler import Scheduler
+
+Scheduler._plan_last_seat = lambda self, winner, loser: print("overlapped", loser.path)
+
+def setup_module():
+    for table in ("logins", "seats", "tallied", "tally"):
+        run(f"CREATE TABLE {{table}} (person TEXT)")
+    for sql in ["INSERT INTO logins VALUES ('ann')", "CREATE VIEW taken AS SELECT * FROM seats", *{definitions}]:
+        run(sql)
+
+@pytest.mark.parametrize("how", {hows})
+def test_full(how):
+    run("DELETE FROM seats"), redis.flushall(), cache.clear()
+    assert [app.test_client().post(f"/{{how}}/{{person}}").status_code for person in ("ann", "bob")] == [201, 409]
+"""
+SQLITE_DEFINITIONS = ["CREATE TRIGGER t AFTER INSERT ON tallied BEGIN INSERT INTO tally VALUES (''); END"]
+POSTGRES_DEFINITIONS = [
+    "CREATE FUNCTION is_full() RETURNS bool LANGUAGE sql AS 'SELECT EXISTS (SELECT FROM seats)'",
+    "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO tally VALUES (1); RETURN NEW; END'",
+    "CREATE TRIGGER t AFTER INSERT ON tallied FOR EACH ROW EXECUTE FUNCTION f()",
+]
+
+
+@pytest.mark.parametrize("driver", ["sqlite3", "psycopg"])
+def test_refusal_is_overlapped_only_if_the_write_may_have_caused_it(tmp_path, driver, request):
+    if driver == "sqlite3":
+        address, definitions, causes = "hall.db", SQLITE_DEFINITIONS, ["redis", "pipeline", "cache"]
+    else:
+        address, definitions, causes = request.getfixturevalue("postgres_url"), POSTGRES_DEFINITIONS, ["function"]
+    causes += ["table", "view", "trigger"]
+    tests = HALL_TESTS.format(definitions=definitions, hows=["invalid", "unread", *causes])
+    checked = check(tmp_path, "-s", hall=HALL.format(driver=driver, address=address), test_hall=tests)
+    assert re.findall(r"overlapped /(\w+)/bob", checked.output) == causes, checked

@@ -50,6 +50,7 @@ class _Schema(msgspec.Struct):
     definitions: list[str]
     tables: list[_TableDefinition]
     sequences: list[str]
+    indirect_names: list[str]
 
 
 class PostgresReader:
@@ -121,6 +122,7 @@ class PostgresCopy:
     def __init__(self, schema: _Schema, contents: str) -> None:
         self._schema = schema
         self._contents = contents
+        self.indirect_names: Collection[str] = schema.indirect_names
         self._later: tuple[PostgresCopy, Collection[str]] | None = None
         self.tables: dict[str, Table] = {}
         self.edits: list[RowEdit] = []

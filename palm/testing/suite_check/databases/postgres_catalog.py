@@ -95,11 +95,17 @@ _TABLE = """json_build_object('name', name,
         JOIN pg_attribute ON attrelid = conrelid AND ARRAY[attnum] = conkey
         WHERE conrelid = r.oid AND contype = 'f'))"""
 
+_INDIRECT_NAMES = f"""SELECT relname FROM relations r JOIN pg_class USING (oid)
+        WHERE relkind IN ('v', 'm') OR relispartition
+            OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = r.oid AND NOT tgisinternal)
+    UNION SELECT proname FROM pg_proc p WHERE {_own("pg_proc", "p", "pronamespace")}"""
+
 SCHEMA = f"""WITH relations AS ({_RELATIONS})
 SELECT json_build_object(
     'search_path', (SELECT string_agg(quote_ident(name), ', ') FROM unnest(current_schemas(false)) name),
     'definitions', ARRAY(SELECT sql FROM ({_DEFINITIONS}) definitions ORDER BY stage, oid),
     'tables', ARRAY(SELECT {_TABLE} FROM relations r JOIN pg_class USING (oid) WHERE relkind = 'r' ORDER BY name),
-    'sequences', ARRAY(SELECT name FROM relations r JOIN pg_sequence ON seqrelid = r.oid ORDER BY name)
+    'sequences', ARRAY(SELECT name FROM relations r JOIN pg_sequence ON seqrelid = r.oid ORDER BY name),
+    'indirect_names', ARRAY({_INDIRECT_NAMES})
 )::text"""
 """The statements that create the schema, and the tables and sequences that hold its data."""

@@ -54,6 +54,8 @@ class DatabaseCopy(Protocol):
     """Available once the copy has been opened."""
     edits: list[RowEdit]
     """The changes that the test had not flushed, which `open` adds."""
+    indirect_names: Collection[str]
+    """The names through which a statement may use other tables: views, functions, and tables with triggers."""
 
     def with_new_rows(self, later: Self, skipped_tables: Collection[str]) -> Self:
         """Return a copy that also has those rows of `later` whose primary keys are new."""

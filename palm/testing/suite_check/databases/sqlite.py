@@ -35,6 +35,10 @@ MAX_LOCK_WAIT_S = 0.2
 """How long a copy waits for a commit. A connection with `locking_mode = EXCLUSIVE` would never let it read."""
 
 _TABLES = "SELECT name, sql FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
+_INDIRECT_NAMES = (
+    "SELECT CAST(tbl_name AS BLOB) FROM sqlite_master WHERE type IN ('view', 'trigger') OR sql LIKE 'CREATE VIRTUAL%'"
+)
+"""As bytes, because the application may have set a `text_factory`."""
 _PRIMARY_KEY = re.compile(r"(?i)PRIMARY\s+KEY(\s*\([^)]*|(\s+ASC)?(\s+ON\s+CONFLICT\s+\w+)?)")
 """The part of a table's definition that `AUTOINCREMENT` may follow."""
 
@@ -59,8 +63,9 @@ class SqliteCopy:
         path: The file that replays use in its place, once the copy has been opened.
     """
 
-    def __init__(self, name: str, data: bytes) -> None:
+    def __init__(self, name: str, data: bytes, indirect_names: Collection[str]) -> None:
         self.name = name
+        self.indirect_names = indirect_names
         self.path = Path()
         self.tables: dict[str, Table] = {}
         self.edits: list[RowEdit] = []
@@ -76,7 +81,8 @@ class SqliteCopy:
         [(size,)] = cursor.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchall()
         if size > MAX_DATABASE_BYTES:
             raise NotChecked(TOO_LARGE)
-        return cls(name, sqlite3.Connection.serialize(connection))
+        indirect_names = [os.fsdecode(found) for (found,) in cursor.execute(_INDIRECT_NAMES).fetchall()]
+        return cls(name, sqlite3.Connection.serialize(connection), indirect_names)
 
     @classmethod
     def of_committed(cls, connection: sqlite3.Connection, name: str) -> SqliteCopy:
@@ -91,7 +97,7 @@ class SqliteCopy:
         return cls.of(connection, name)
 
     def with_new_rows(self, later: SqliteCopy, skipped_tables: Collection[str]) -> SqliteCopy:
-        merged = SqliteCopy(self.name, self._data)
+        merged = SqliteCopy(self.name, self._data, self.indirect_names)
         merged._later = later._data, skipped_tables
         merged.edits = self.edits
         return merged

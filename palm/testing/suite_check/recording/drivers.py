@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from palm.sim.libraries import asyncpg, psycopg, psycopg2
+from palm.sim.libraries import asyncpg, caches, psycopg, psycopg2
 from palm.sim.libraries.django.project import watch_other_databases
 from palm.sim.libraries.sqlalchemy.engines import watch_other_drivers
 from palm.sim.libraries.sqlite import CONNECT_ARGUMENTS, RecordedConnection
@@ -32,7 +32,7 @@ copy_for_each_process(RecordedConnection)  # as before, for the project's tests 
 
 
 class Drivers:
-    """The hooks for `sqlite3`, psycopg, psycopg2 and asyncpg, and for noticing other drivers.
+    """The hooks for `sqlite3`, psycopg, psycopg2 and asyncpg, and for noticing other drivers and caches.
 
     Attributes:
         connect_sqlite: The function behind `sqlite3.connect`. A child replaces this one, because modules may have
@@ -53,6 +53,8 @@ class Drivers:
             "pymysql.cursors": self._patch_mysql,
             "MySQLdb.cursors": self._patch_mysql,
         }
+        for module, methods in caches.METHODS.items():
+            self.hooks[module] = partial(caches.watch_uses, recorder.on_cache_use, methods)
 
     def _patch_sqlite(self, module: Any) -> None:
         self.real_connect_sqlite: Callable[..., Any] = module.connect

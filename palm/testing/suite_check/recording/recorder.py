@@ -161,6 +161,7 @@ class Recorder:
         return next(iter(awaiting), None)
 
     def _note_statement(self, request: Request, sql: str, database: Hashable) -> Request | None:
+        request.statements.add(sql)
         _note_transaction_control(request, sql)
         refreshes.note_statement(request, sql)
         if (write := write_in(sql)) is None:
@@ -177,6 +178,10 @@ class Recorder:
             request.problem = request.problem or "it writes to two databases"
         wants_copy = is_first or (self._wants_later_copy is request and len(request.writes) == 2)
         return request if wants_copy and not request.problem else None
+
+    def on_cache_use(self) -> None:
+        for request in self._in_progress():
+            request.has_used_cache = True
 
     def on_postgres_statement(self, sql: str, name: str) -> None:
         """Note the database whose tables a statement uses. In a replay, all connections would lead to the same one."""

@@ -7,7 +7,7 @@ write. The drivers see only SQL text, so this module also recognizes the writes 
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -49,6 +49,11 @@ def writes_in(sql: str) -> Iterator[Write]:
     return (Write(match[1].upper(), match[2].lower()) for match in map(_WRITE.match, statements) if match)
 
 
+def words_in(texts: Iterable[str]) -> set[str]:
+    """Return the words of statements or names in lower case, which is how a `Write` has its table."""
+    return {word for text in texts for word in re.findall(r"\w+", text.lower())}
+
+
 @dataclass(eq=False, slots=True)
 class Request:
     """A request that a test's client has passed to an application.
@@ -65,6 +70,8 @@ class Request:
         endings: Which of `COMMIT`, `RELEASE` and `ROLLBACK` came after its first write.
         clean_savepoints: The savepoints that it has set while it had no write to keep.
         is_undone: Whether it has rolled back to one of those since its last write.
+        statements: The SQL that it has run.
+        has_used_cache: Whether it has used Redis or a cache.
         session_uses: The statements and call stacks with which it has used a table of sessions or tokens.
         has_lifespan: Whether the test has run the application's lifespan.
         database: A value that identifies the database of the writes.
@@ -98,6 +105,8 @@ class Request:
     session_uses: set[str] = field(default_factory=set)
     clean_savepoints: set[str] = field(default_factory=set)
     is_undone: bool = False
+    statements: set[str] = field(default_factory=set)
+    has_used_cache: bool = False
     start: Request | None = None
     delivery: Delivery | None = None
 
