@@ -66,6 +66,13 @@ class Billing(palm.RegisteredServer):
             database.execute("INSERT INTO archive VALUES (current_date)")
         raise ValueError("full")
 
+    async def count(self, url: str) -> None:
+        import asyncpg
+
+        async with asyncpg.create_pool(url, min_size=1) as pool:
+            await pool.execute("CREATE TABLE IF NOT EXISTS counted (n int); INSERT INTO counted VALUES (1)")
+            raise ValueError(f"{await pool.fetchval('SELECT COUNT(*) FROM counted')} row")
+
     def misbehave(self, how: str) -> None:
         if IS_IN_CLUSTER:
             raise ValueError("in production")

@@ -126,6 +126,12 @@ def test_third_stage_starts_with_its_own_input():
     assert_fix_turns_test_green("KeyError", '{"ES": 21}', '{"ES": 21, "PT": 23}')
 
 
+def test_written_test_needs_no_fakes_for_later_stages():
+    fail(["billing.tax", "billing.notify"], {"country": "PT"}, "first")
+    reproduce("--task first servers.py --write-test test_it.py")
+    assert_fix_turns_test_green("KeyError", '{"ES": 21}', '{"ES": 21, "PT": 23}')
+
+
 def test_rule_about_the_date_fails_on_its_day():
     fail("billing.renew", "ann", "renewal")
     # Only the worker's function has seen the leap day.
@@ -199,6 +205,13 @@ def test_real_postgres_stays_untouched(postgres_url):
     assert_fix_turns_test_green("full", 'raise ValueError("full")', "pass")
     with psycopg.connect(postgres_url) as database:
         assert database.execute("SELECT COUNT(*) FROM archive").fetchall() == [(1,)]
+
+
+def test_asyncpg_reaches_the_simulated_database_without_a_setup(postgres_url):
+    fail("billing.count", postgres_url, "count")
+    assert "the same error: ValueError in billing.count: 1 row" in reproduce("--task count servers.py")
+    with psycopg.connect(postgres_url) as database:
+        assert database.execute("SELECT COUNT(*) FROM counted").fetchall() == [(1,)]
 
 
 def test_headers_reach_the_function_but_not_the_file():

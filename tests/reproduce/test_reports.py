@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.cli.reproduce.written_test import source_of_test
+from palm.cli.reproduce.written_test import route_up_to_failure, source_of_test
+from palm.core.route import parse_route
 from palm.testing.reproduction.incidents import last_try
 from palm.testing.reproduction.values import CRASH, Failure, Message, Project
 from palm.testing.reproduction.verdicts import difference
@@ -59,3 +60,19 @@ def test_tries_are_counted_from_the_last_replay():
     answer = failure("busy", "ApplicationError")  # its text never has the count
     assert last_try([answer, answer], answer) == 3
     assert last_try([failure(kind="OSError", function="shop.label")], never_retried) == 1
+
+
+@pytest.mark.parametrize(
+    ("route", "stage", "function", "kept"),
+    [
+        (["a.f", "b.f", "a.f"], 0, "a.f", ["a.f"]),
+        (["a.f", "b.f", "a.f", "c.f"], None, "a.f", ["a.f", "b.f", "a.f"]),
+        (["a.f", "b.f"], None, "", ["a.f", "b.f"]),
+        (["a.f", "b.f", [["c.f"], ["d.f"]], "e.f"], 0, "a.f", ["a.f"]),
+        (["a.f", [["b.f"], ["c.f"]], "d.f", "e.f"], None, "b.f", ["a.f", [["b.f"], ["c.f"]], "d.f"]),
+        (["a.f", [["b.f"], ["c.f"]]], 0, "a.f", ["a.f", [["b.f"], ["c.f"]]]),
+    ],
+)
+def test_written_route_ends_with_the_failed_stage(route, stage, function, kept):
+    message = Message(route=route, stage=stage, payloads=[b""], id="a", at=datetime.now(UTC), headers={})
+    assert parse_route(route_up_to_failure(message, function)) == parse_route(kept)

@@ -15,7 +15,8 @@ from palm.cli.cluster import add_header_option
 from palm.cli.options import add_default_journal_option, name
 from palm.cli.output import print_error, print_notice, print_text
 from palm.cli.parser import CommandParser
-from palm.cli.reproduce.written_test import source_of_test
+from palm.cli.reproduce.written_test import route_up_to_failure, source_of_test
+from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, PalmError
 from palm.journal.urls import open_journal
 from palm.messaging.dead_letters.file_store import DeadLetterStore, default_folder
@@ -83,8 +84,16 @@ def _reproduce(args: argparse.Namespace) -> int:
         raise BadRequest("no verdict: the stages before the reduction have succeeded, but the others cannot run here")
     code = _print_verdict(incident.failure, outcome)
     if args.write_test:
-        _write_test(args, project, message, outcome.failure)
+        found = outcome.failure
+        route = route_up_to_failure(message, incident.failure.function or (found.function if found else ""))
+        if found and found.function in _stages(message.route) - _stages(route):
+            found = None  # the stage that failed in production has succeeded
+        _write_test(args, project, replace(message, route=route), found)
     return code
+
+
+def _stages(route: RouteText) -> set[str]:
+    return set(map(str, parse_route(route)))
 
 
 def _read_incident(args: argparse.Namespace) -> Incident:
@@ -147,6 +156,6 @@ def _write_test(args: argparse.Namespace, project: Project, message: Message, fo
     if omitted:
         print_text(f"It leaves out these headers: {', '.join(omitted)}. To include one, pass --header NAME=VALUE.")
     if found is None:
-        print("warning: the message has not failed here, so the test does not show the bug")
+        print("warning: the failed stage has succeeded here, so the test does not show the bug")
     elif in_test is None or difference(found, in_test):
         print_text(f"warning: the test needs those headers. Without them, the result is {in_test or 'success'}")

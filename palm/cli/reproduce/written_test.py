@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import fields
 
+from palm.core.route import RouteText, parse_route
 from palm.testing.reproduction.values import Message, Project
 
 _TEMPLATE = '''\
@@ -15,12 +16,31 @@ _TEMPLATE = '''\
 
 from pathlib import Path
 
+from palm.core.route import RouteText, parse_route
 from palm.testing import reproduce
 
 
 def test_message_succeeds():
 {body}
 '''
+
+
+def route_up_to_failure(message: Message, function: str) -> RouteText:
+    """Return the route without the stages after the failed one, which is `function` unless the message names it.
+
+    Those stages have never run, so the set-up function need not have their fakes. Branches end only where they join.
+    """
+    route: RouteText = message.route
+    stages = list(map(str, parse_route(route)))
+    failed = message.stage
+    if failed is None:
+        failed = max((index for index, stage in enumerate(stages) if stage == function), default=len(stages))
+    parts = [route] if isinstance(route, str) else list(route)
+    for end in range(1, len(parts)):
+        is_between_stages = isinstance(parts[end - 1], str) and isinstance(parts[end], str)
+        if is_between_stages and len(parse_route(parts[:end])) > failed:
+            return parts[:end]
+    return route
 
 
 def source_of_test(project: Project, message: Message, path: Path, needed_headers: Sequence[str]) -> str:

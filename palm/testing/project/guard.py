@@ -12,7 +12,7 @@ import sqlite3
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib.machinery import SourceFileLoader
 from itertools import takewhile
@@ -24,7 +24,7 @@ from urllib.parse import quote, urlsplit
 
 from hypothesis.configuration import set_hypothesis_home_dir
 
-from palm.sim.libraries import native, psycopg, psycopg2
+from palm.sim.libraries import asyncpg, native, psycopg, psycopg2
 from palm.sim.services.postgres import backend, server
 from palm.sim.services.postgres.start import served_addresses
 from palm.sim.services.service import LOOPBACK
@@ -92,12 +92,17 @@ class Guard:
         def redirect(wanted: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
             return self.postgres_url(), {"options": wanted.get("options"), "hostaddr": LOOPBACK}
 
+        def redirect_asyncpg(module: Any) -> None:
+            with suppress(AttributeError):  # the connections of such a version are refused when they use their socket
+                asyncpg.redirect_connections(lambda wanted: (self.postgres_url(), _login()), setattr, module)
+
         refused = [name for name, client in native.CLIENTS.items() if client.in_checks]
         hooks = dict.fromkeys(refused, partial(native.refuse_clients, refuse_client, sandbox.set_permanently))
         hooks |= dict.fromkeys(native.WRITERS, partial(native.watch_writers, on_write, sandbox.set_permanently))
         hooks["psycopg"] = partial(psycopg.redirect_connections, redirect, setattr)
         hooks["psycopg.pq"] = partial(psycopg.redirect_libpq, redirect, refuse_libpq, sandbox.set_permanently)
         hooks["psycopg2"] = partial(psycopg2.redirect_all, redirect, sandbox.set_permanently)
+        hooks["asyncpg"] = redirect_asyncpg
         when_imported(hooks)
 
     @contextmanager
@@ -192,6 +197,19 @@ class Guard:
             return sqlite3.SQLITE_OK
         self.refusals.append(f"refused to attach the database {name or '?'}: name a file in the run's folder")
         return sqlite3.SQLITE_DENY
+
+
+def _login() -> Mapping[str, Any]:
+    """Return the parameters for a connection to the simulated database."""
+    with sandbox.entered(None):  # a simulated process has another id, and would get a server of its own
+        shared = server.shared_server()
+    return {
+        "host": LOOPBACK,
+        "port": shared.port,
+        "user": server.NAME,
+        "password": shared.password,
+        "dbname": server.NAME,
+    }
 
 
 def _called_by_user() -> list[CodeType]:

@@ -56,7 +56,7 @@ def reproduce(
 
     Args:
         *servers: The files or modules with the servers or Django tasks.
-        route: The message's whole route.
+        route: The message's route, from its first stage to the last one that must succeed.
         payloads: The encoded input. It has several parts only if an earlier stage has split the message.
         id: The value of `self.message.id`.
         at: The date and time of the run in ISO 8601 format, with an offset.

@@ -23,6 +23,7 @@ from palm.testing.reproduction.values import CRASH, Failure, Message
 from palm.wire.metadata import decode_metadata
 
 _TRIES_USED_UP = re.compile(r"\((\d{1,3}) tries\)$")
+"""No field has this count: a failure resets `failed_tries`, and `attempts` includes earlier stages and replays."""
 
 
 class Incident(NamedTuple):
