@@ -30,7 +30,7 @@ from palm.sim.services.postgres.start import served_addresses
 from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import reads, sqlite
-from palm.sim.user_code.patching.imports import when_imported
+from palm.sim.user_code.patching.imports import Hook, when_imported
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file, short_name
 from palm.testing.project import audit_events, run_files
@@ -97,12 +97,12 @@ class Guard:
                 asyncpg.redirect_connections(lambda wanted: (self.postgres_url(), _login()), setattr, module)
 
         refused = [name for name, client in native.CLIENTS.items() if client.in_checks]
-        hooks = dict.fromkeys(refused, partial(native.refuse_clients, refuse_client, sandbox.set_permanently))
+        hooks: dict[str, Hook] = {"asyncpg": redirect_asyncpg}
+        hooks |= dict.fromkeys(refused, partial(native.refuse_clients, refuse_client, sandbox.set_permanently))
         hooks |= dict.fromkeys(native.WRITERS, partial(native.watch_writers, on_write, sandbox.set_permanently))
         hooks["psycopg"] = partial(psycopg.redirect_connections, redirect, setattr)
         hooks["psycopg.pq"] = partial(psycopg.redirect_libpq, redirect, refuse_libpq, sandbox.set_permanently)
         hooks["psycopg2"] = partial(psycopg2.redirect_all, redirect, sandbox.set_permanently)
-        hooks["asyncpg"] = redirect_asyncpg
         when_imported(hooks)
 
     @contextmanager
