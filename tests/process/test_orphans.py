@@ -1,0 +1,48 @@
+"""A supervisor names the subprocesses that outlive a worker, and leaves them running."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+import palm
+from tests.support.cluster import is_alive
+from tests.support.forking_cluster import forking_cluster
+
+SERVER = """
+import subprocess, sys, palm
+
+def start():
+    return subprocess.Popen([sys.executable, "-IS", "-c", "import time; time.sleep(100)", "--password=secret"]).pid
+
+class Video(palm.RegisteredServer):
+    def plain(self, payload) -> int:
+        return start()
+
+    @palm.function(process=True)
+    def child(self, payload) -> int:
+        return start()
+"""
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["drained", "killed"])
+def test_only_the_subprocesses_that_outlive_the_worker_are_logged(tmp_path: Path, is_killed: bool) -> None:
+    (tmp_path / "video.py").write_text(SERVER)
+    with forking_cluster() as real, palm.Client(real.endpoint) as client:
+        server = real.serve("--workers", "1", script=str(tmp_path / "video.py"))
+        orphan, contained = (int(client.call(f"video.{name}", b"")) for name in ("plain", "child"))
+        try:
+            if is_killed:
+                os.kill(client.instances()[0].pid, signal.SIGKILL)
+                server.wait_for("serves at", times=2)
+            server.process.send_signal(signal.SIGTERM)
+            server.wait()
+            [line] = [line for line in server.output.splitlines() if "still running" in line]
+            assert f"pid {orphan} (python" in line and "process=True" in line
+            assert f"pid {contained} " not in line and "secret" not in line
+            assert is_alive(orphan) and not is_alive(contained)
+        finally:
+            os.kill(orphan, signal.SIGKILL)
