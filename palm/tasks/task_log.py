@@ -132,12 +132,12 @@ _SIMULATED_LOGS: WeakKeyDictionary[object, dict[int, TaskLog]] = WeakKeyDictiona
 
 def task_log() -> TaskLog:
     """Return the log of the current real or simulated process."""
-    simulation, pid = _current_simulation(), os.getpid()
+    simulation, pid = current_simulation(), os.getpid()
     logs = _REAL_LOGS if simulation is None else _SIMULATED_LOGS.setdefault(simulation, {})
     return logs.get(pid) or logs.setdefault(pid, TaskLog(is_simulated=simulation is not None))
 
 
-def _current_simulation() -> object:
+def current_simulation() -> object:
     """Return an object that identifies the simulation whose process or test is running, or None."""
     sandbox = sys.modules.get("palm.sim.user_code.environment")  # production never imports the simulator
     if sandbox is None:

@@ -54,6 +54,7 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks import blocking, notices
 from palm.tasks.dispatch.claim_log import log_started, log_succeeded
 from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
+from palm.tasks.dispatch.clock_check import ClockCheck
 from palm.tasks.dispatch.held_claims import HeldClaims
 from palm.tasks.dispatch.hung_parents import HungParents
 from palm.tasks.dispatch.inbox import Inbox
@@ -76,7 +77,7 @@ from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Roster
 from palm.tasks.schedules import correct_schedules
-from palm.tasks.task_log import TaskFailure, TaskLog, task_log
+from palm.tasks.task_log import TaskFailure, TaskLog, current_simulation, task_log
 from palm.tasks.transaction import TaskTransaction, task_transaction
 
 JOURNAL_TIMEOUT_S = 60.0
@@ -147,6 +148,7 @@ class Dispatcher:
         self._missing: Mapping[Lane, tuple[PalmError, float]] = {}
         """For each lane whose function no instance has: the error, and for how many seconds that has been so."""
         self._lease = Lease(self._server)
+        self._clock_check = ClockCheck(instance.host.name)
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer = SweepTimer()
         self._due_timer = DueTimer(self._server, self._lanes)
@@ -211,6 +213,7 @@ class Dispatcher:
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer.request_full_sweep()
         self.is_busy = bool(self._held.ids)
+        self._clock_check.is_due = True
         self._watchdog.on_error(error)
 
     @cached_property
@@ -248,6 +251,9 @@ class Dispatcher:
             self._must_scan = True  # which finds their next firing
         if time.monotonic() >= self._heartbeat_at:
             self._heartbeat()
+        if self._clock_check.is_due and current_simulation() is None:  # simulated time is never a database's
+            with journal_timeout(JOURNAL_TIMEOUT_S):
+                self._clock_check.run(self._core.journal)
         if self._unsubscribe is None:  # only now, so that the listener cannot take the last free connection
             self._listen()
         is_draining = self._is_draining  # read once, because the instance's thread sets it
