@@ -140,6 +140,15 @@ groups:
           summary: Tasks of server {{ $labels.server }} are waiting, and no process dispatches them.
           description: Start the server with `palm run --journal`.
 
+      # Raise the threshold for a server whose tasks you enqueue in bulk, and that may take longer to work through them.
+      - alert: PalmTasksWaitTooLong
+        expr: max by (server) (palm_task_oldest_wait_seconds) > 300
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: A due task of server {{ $labels.server }} has been waiting for {{ $value | humanizeDuration }}.
+          description: "`palm tasks ls --state running` shows what occupies the workers, and `palm why` any other cause."
+
       # Without `cause` in the condition, the alert also fires if the cause keeps changing.
       - alert: PalmTaskWorkersFailing
         expr: max by (server) (palm_task_workers_failing) > 0

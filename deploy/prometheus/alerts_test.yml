@@ -222,6 +222,25 @@ tests:
         exp_samples:
           - { labels: '{alertname="PalmJournalDown"}', value: 1 }
 
+  - name: a queue of tasks is stuck, unlike a long one that moves and one with a brief delay
+    interval: 1m
+    input_series:
+      - *registry_up
+      - { series: 'palm_task_oldest_wait_seconds{server="stuck"}', values: 0+60x20 0x20 }
+      - { series: 'palm_task_oldest_wait_seconds{server="busy"}', values: 40x40 }
+      - { series: 'palm_task_oldest_wait_seconds{server="brief"}', values: 0x7 900 0x30 }
+    promql_expr_test:
+      - expr: &firing_servers count by (alertname, server) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: []
+      - expr: *firing_servers
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="PalmTasksWaitTooLong",server="stuck"}', value: 1 }
+      - expr: *firing_servers
+        eval_time: 22m
+        exp_samples: []
+
   - name: workers cannot claim tasks for changing causes
     interval: 1m
     input_series:

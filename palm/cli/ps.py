@@ -16,6 +16,7 @@ from palm.runtime.client.leaders import find_leaderless
 from palm.runtime.client.observer import registry_usage
 from palm.runtime.client.survey import BROKEN_STATES, InstanceStatus, role_name
 from palm.runtime.registry.quota import quota_warning
+from palm.runtime.release import describe_mixed_releases
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -39,6 +40,8 @@ def run(args: argparse.Namespace) -> int:
         statuses, usage = client.survey(), client.operate(registry_usage)
     if usage is not None and (warning := quota_warning(usage)):
         print_notice("ps", warning)
+    if releases := describe_mixed_releases(status.instance for status in statuses):
+        print_notice("ps", f"the cluster runs several releases of PALM: {releases} (--json has that of each)")
     entries = [status.as_dict(time.time()) for status in statuses]
     if args.json:
         print(json.dumps(entries))

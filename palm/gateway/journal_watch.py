@@ -13,9 +13,10 @@ from palm.gateway.network_time import MeteredJournal
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.status import JobStatus
 from palm.runtime.client.route_text import route_text
-from palm.tasks import counts, explanations, workers
+from palm.tasks import counts, explanations, waits, workers
 from palm.tasks.counts import Backlog, ErrorGroup
 from palm.tasks.explanations import Holder
+from palm.tasks.names import is_django_server
 from palm.tasks.records import TaskInfo
 from palm.tasks.schedules import Schedule, Schedules, missing_functions_of
 from palm.tasks.table import TaskTable, is_missing
@@ -56,12 +57,17 @@ class JournalView(NamedTuple):
     """The status of each unfinished named job, by its name."""
     faults: Mapping[str, int] | None = None
     """How many failed tasks of each server did not end with an application error, or None if that is unknown."""
+    oldest_waits_s: Mapping[str, float] = {}
+    """For each server that has one, how long its oldest task that is due and free to run has waited."""
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
         return {
-            "task_counts": [backlog._asdict() for backlog in self.backlogs],
+            "task_counts": [
+                backlog._asdict() | {"oldest_wait_s": self.oldest_waits_s.get(backlog.server, 0.0)}
+                for backlog in self.backlogs
+            ],
             "task_names": [
                 {"name": name, "server": backlog.server, **backlog.counts} for name, backlog in self.by_name
             ],
@@ -116,6 +122,7 @@ class JournalWatch:
                 named_jobs = NamedJobs(journal, table.namespace)
                 jobs = named_jobs.list()
                 faults, last_failures = self._read_faults()
+                has_django = any(is_django_server(backlog.server) for backlog in backlogs)
                 self._view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
@@ -125,10 +132,11 @@ class JournalWatch:
                     groups,
                     table.paused(),
                     workers.functions(table),
-                    counts.backlogs_by_name(table, has_caught_up=True),
+                    counts.backlogs_by_name(table, has_caught_up=True) if has_django else (),
                     explanations.holders(table),
                     last_failures=last_failures,
                     faults=faults,
+                    oldest_waits_s=waits.oldest_waits_s(table),
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                 )
                 self._failures = failures

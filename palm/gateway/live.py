@@ -24,6 +24,7 @@ from palm.runtime.client.activity import last_errors
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.survey import InstanceStatus
+from palm.runtime.release import release_of
 
 EVENT_INTERVAL_S = 1.0
 MAX_LETTERS = 50
@@ -129,6 +130,7 @@ def _instance(status: InstanceStatus) -> dict[str, Any]:
         "id": instance.peer,
         "host": instance.host,
         "pid": instance.pid,
+        "release": release_of(instance),
         "state": status.state,
         "broken": status.is_broken,
         "down": not status.takes_messages,

@@ -12,6 +12,7 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.route_text import stages_in
 from palm.runtime.client.survey import BROKEN_STATES, HEALTHY_STATES
+from palm.runtime.release import release_of
 from palm.tasks.counts import Backlog
 from palm.tasks.names import is_dotted_name
 from palm.wire.client_record import RouteCounts
@@ -86,6 +87,12 @@ def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator
         for state in (*HEALTHY_STATES, *BROKEN_STATES)
     ]
     yield from _family("palm_instances", "gauge", "Instances by state, as in palm ps", instances)
+    releases = Counter((status.instance.server, release_of(status.instance)) for status in observation.instances)
+    by_release = [
+        (_labels(server=server, release=release), releases[server, release])
+        for server, release in sorted(totals.releases)
+    ]
+    yield from _family("palm_release_instances", "gauge", "Instances by their release of PALM", by_release)
     unable = Counter({(server, ""): 0 for server in servers})
     unable.update(
         (status.instance.server, status.task_problem) for status in observation.instances if status.task_problem
@@ -196,6 +203,9 @@ def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
         yield from _family("palm_django_tasks", "gauge", "Django tasks in the journal, by dotted name and state", named)
     dispatchers = [(_labels(server=backlog.server), backlog.dispatchers) for backlog in backlogs.values()]
     yield from _family("palm_task_dispatchers", "gauge", "Processes that dispatch the server's tasks", dispatchers)
+    waits = [(_labels(server=server), journal.oldest_waits_s.get(server, 0)) for server in backlogs]
+    help_text = "How long the oldest task that is due and free to run has waited"
+    yield from _family("palm_task_oldest_wait_seconds", "gauge", help_text, waits)
     if (times := journal.last_failures) is not None:
         failures = [(_labels(server=server), times.get(server, 0)) for server in sorted({*backlogs, *times})]
         yield from _family("palm_task_last_failure_timestamp_seconds", "gauge", "When a task last failed", failures)

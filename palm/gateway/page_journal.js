@@ -80,12 +80,13 @@ const stateCells = counts => [countCell(counts.waiting), countCell(counts.delaye
 function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], task_errors: groups = [], task_error_count: groupCount,
   task_names: names = [], paused_tasks: paused = [], schedules = []}) {
   const rows = counts.map(backlog => h("tr", {"data-key": backlog.server}, h("td", backlog.server),
-    countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running), ...stateCells(backlog)));
+    countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running),
+    h("td.number", backlog.oldest_wait_s ? duration(backlog.oldest_wait_s) : "–"), ...stateCells(backlog)));
   const nameRows = visibleRows("task names", names).map(one => h("tr", {"data-key": `${one.server} ${one.name}`},
     h("td", one.name, h("span.note", ` · ${one.server}`)), ...stateCells(one)));
   const total = (...states) => sum(counts.flatMap(backlog => states.map(state => backlog[state])));
   const taskCount = total(...TASK_STATES, "delayed", "cancelled");
-  const columns = {server: "", dispatchers: "number", ...STATE_COLUMNS};
+  const columns = {server: "", dispatchers: "number", "oldest wait": "number", ...STATE_COLUMNS};
   const scheduleRows = visibleRows("schedules", schedules).map(schedule => h("tr", {"data-key": schedule.name},
     h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${schedule.task_name || arrows(schedule.route)}`),
       schedule.missing_function && h("p.note.bad", `No running instance has the function ${schedule.missing_function}.`)),

@@ -144,7 +144,7 @@ const stateClass = instance => instance.broken ? "broken" : instance.state;
 // Idle and working instances are not ranked, so that rows and their buttons do not move all the time.
 const sortRank = instance => instance.broken ? 0 : instance.state === "busy" ? 1 : instance.state === "draining" ? 2 : instance.role === "leader" ? 3 : 4;
 
-function serverView(name, instances, backlog) {
+function serverView(name, instances, backlog, showsRelease) {
   const states = {}, key = `server ${name}`, waiting = backlog ? `; ${plural(backlog, "message")} waiting` : "";
   if (!instances.length) return h("section.missing", {"data-key": name}, heading(name, `no instance${waiting}`));
   for (const instance of instances) states[instance.state] = (states[instance.state] ?? 0) + 1;
@@ -152,7 +152,7 @@ function serverView(name, instances, backlog) {
   const rows = visibleRows(key, [...instances].sort((a, b) => sortRank(a) - sortRank(b))).map(instance => h("tr", {"data-key": instance.id},
     h(`td.state.${stateClass(instance)}`, instance.state),
     h("td", `${instance.id.slice(0, 8)} on ${instance.host}`, h("span.note.wide", ` · pid ${instance.pid}${instance.role ? ` · ${ROLE_NAMES[instance.role] ?? instance.role}` : ""}`),
-      instance.detail && h(instance.broken ? "p.note.bad" : "p.note", instance.detail)),
+      showsRelease && h("span.note", ` · PALM ${instance.release}`), instance.detail && h(instance.broken ? "p.note.bad" : "p.note", instance.detail)),
     h("td.number.wide", number(instance.in_flight)), h("td.number.wide", rate(instance.rate)),
     h("td.number", cpuText(instance.id)), h("td.number", size(instance.memory_bytes)),
     h("td.number", actionButton("Logs", "logs", instance.id), actionButton("Drain", "drain", instance.id))));
@@ -166,7 +166,8 @@ function serverView(name, instances, backlog) {
 function serversView({instances, missing, backlog}) {
   const servers = new Map(missing.map(name => [name, []])), waiting = new Map(Object.entries(backlog));
   for (const instance of instances) (servers.get(instance.server) ?? servers.set(instance.server, []).get(instance.server)).push(instance);
-  return [...servers].map(([name, members]) => serverView(name, members, waiting.get(name)));
+  const showsRelease = new Set(instances.map(instance => instance.release)).size > 1;
+  return [...servers].map(([name, members]) => serverView(name, members, waiting.get(name), showsRelease));
 }
 
 const VIEWS = {

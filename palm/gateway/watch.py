@@ -67,7 +67,7 @@ class ClusterWatch:
         if self._observing is not None:
             self._observing.cancel()
         if self._observer is not None:
-            self._observer.close()
+            await self._observer.aclose()
         await self._save_history()
 
     async def _save_history(self) -> None:

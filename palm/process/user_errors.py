@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import inspect
 import logging
 import os
@@ -14,6 +15,11 @@ from palm.process.terminal import say
 
 SLOW_START_NOTICE_S = 3.0
 
+_PORT_HINT = (
+    "; a server's code runs in several processes, and only one can listen on a port "
+    "(for prometheus_client, see docs/monitoring.md#your-own-metrics)"
+)
+
 log = logging.getLogger("palm.server")
 
 
@@ -21,7 +27,8 @@ def describe_user_error(error: BaseException) -> str:
     """Format an exception from user code on one line, such as `KeyError: 'config' (server.py, line 3)`."""
     location = f" ({error.filename}, line {error.lineno})" if isinstance(error, SyntaxError) else _raised_at(error)
     text = error.msg if isinstance(error, SyntaxError) else str(error)
-    return f"{type(error).__name__}{': ' if text else ''}{text}{location}"
+    hint = _PORT_HINT if isinstance(error, OSError) and error.errno == errno.EADDRINUSE else ""
+    return f"{type(error).__name__}{': ' if text else ''}{text}{location}{hint}"
 
 
 def make_server(make: Callable[[], object]) -> object:

@@ -14,8 +14,12 @@ IS_DJANGO = "SUBSTR(server, 1, 6) = 'django'"
 MAX_NAME_LENGTH = 300
 
 
+def is_django_server(server: str) -> bool:
+    return server.startswith("django")
+
+
 def is_django_route(route: str) -> bool:
-    return route.startswith("django") and route.partition(".")[2] == "run"
+    return is_django_server(route) and route.partition(".")[2] == "run"
 
 
 def is_dotted_name(text: object) -> bool:

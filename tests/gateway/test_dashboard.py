@@ -11,11 +11,14 @@ import palm
 from palm import RegisteredServer
 from palm.core.message import Instance, Peer, Pong
 from palm.gateway.alerts import LOST_SERVER_ALERT_S
+from palm.gateway.journal_watch import JournalView
 from palm.gateway.live import snapshot
+from palm.gateway.metrics import exposition
 from palm.ports.registry import StorageUsage
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 from palm.runtime.client.survey import InstanceStatus
+from palm.tasks.counts import Backlog
 from palm.testing import Simulation, simulate
 from palm.wire.monitoring import InstanceReport
 
@@ -256,3 +259,64 @@ def test_route_counts_an_instance_for_the_functions_that_its_hang_does_not_block
         page = dashboard.after(10)
     assert {node["id"]: node["instances"] for node in page["graph"]["nodes"]} == {"a.hang": 0, "a.slow": 1}
     assert ("critical", "Server a: 1 of 1 instance working only in part") in titles(page)
+
+
+def test_instances_that_vanish_are_listed_until_the_server_has_as_many_again() -> None:
+    with simulate(Steps, name="a", instances=3, seed=1) as sim, Dashboard(sim) as dashboard:
+        sim.crash("a[0]")
+        sim.crash("a[1]")
+        dashboard.after(2)
+        [problem] = dashboard.after(18)["problems"]
+        assert problem["title"] == "Server a has lost 2 instances"
+        assert problem["cause"].count(" ago)") == 2 and problem["cause"].endswith("It had 3, and has 1 now.")
+        sim.restart("a[0]")
+        assert dashboard.after(5)["problems"][0]["cause"].endswith("It had 3, and has 2 now.")
+        sim.restart("a[1]")
+        assert titles(dashboard.after(5)) == []
+        sim.drain("a[2]")  # between two polls
+        assert titles(dashboard.after(10)) == []
+
+
+@pytest.mark.parametrize("poll_after_s", [0, 1, 3])
+def test_instance_that_is_replaced_before_its_lease_expires_is_not_listed(poll_after_s: float) -> None:
+    with simulate(Steps, name="a", instances=2, seed=1) as sim, Dashboard(sim) as dashboard:
+        sim.restart("a[0]")
+        dashboard.after(poll_after_s)
+        assert titles(dashboard.after(10)) == []
+
+
+@pytest.mark.long
+def test_vanished_instance_is_forgotten_after_15_minutes() -> None:
+    with simulate(Steps, name="a", instances=2, seed=1) as sim, Dashboard(sim) as dashboard:
+        sim.crash("a[0]")
+        dashboard.after(10)
+        assert titles(dashboard.after(890)) == [("warning", "Server a has lost 1 instance")]
+        assert titles(dashboard.after(15)) == []
+
+
+def test_mixed_releases_are_shown_and_exported() -> None:
+    def observe(*releases: str) -> tuple[Observation, ClusterTotals]:
+        instances = [
+            Instance(server=f"s{index}", peer=Peer(f"p{index}"), address="", functions=(), term=1, release=release)
+            for index, release in enumerate(releases)
+        ]
+        observation, totals = Observation([InstanceStatus(one, Pong(1)) for one in instances], {}), ClusterTotals()
+        totals.record(observation, 0)
+        return observation, totals
+
+    assert titles(snapshot(*observe("1.0.0", "1.0.0"))) == []
+    mixed = observe("1.0.0", "", "1.0.0")
+    [problem] = snapshot(*mixed)["problems"]
+    assert problem["cause"] == "0.13.0 or earlier on 1 instance, 1.0.0 on 2 instances."
+    assert 'palm_release_instances{server="s1",release="0.13.0 or earlier"} 1' in exposition(*mixed)
+
+
+def test_task_that_has_waited_for_long_is_a_problem() -> None:
+    backlogs = [Backlog(server, dispatchers=1, waiting=3, running=1) for server in ("busy", "stuck")]
+    journal = JournalView(backlogs, oldest_waits_s={"busy": 20, "stuck": 600})
+    observation, totals = Observation([], {}), ClusterTotals()
+    totals.record(observation, 0)
+    page = snapshot(observation, totals, journal=journal)
+    assert titles(page) == [("warning", "A task of stuck has been waiting for 10 min")]
+    metrics = exposition(observation, totals, journal)
+    assert 'palm_task_oldest_wait_seconds{server="stuck"} 600' in metrics

@@ -15,6 +15,7 @@ from filelock import FileLock
 
 from palm import Client, Merge, StoreRefused
 from palm.core.peers.subset import MIN_SUBSET
+from palm.runtime.release import own_release
 from tests.released import keyed
 from tests.released.trees import tree_of
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
@@ -410,3 +411,14 @@ def test_call_outlasts_the_drain_of_its_leader(released: str, older: str, tmp_pa
         flag.with_suffix(".end").touch()
         assert call.wait() == 0 and "done" in call.output
         assert flag.read_text() == "run " or older != "client"
+
+
+@pytest.mark.parametrize("release", ["17c15eb6"])
+def test_ps_says_that_the_cluster_has_several_releases(released: str) -> None:
+    with cluster() as deployment:
+        deployment.serve()
+        assert not deployment.palm("ps").stderr
+        deployment.start("run", LETTERS, script=released).wait_for("serves at")
+        listed = deployment.palm("ps", "--json")
+    assert [one["release"] for one in json.loads(listed.stdout)] == [own_release(), "0.13.0 or earlier"]
+    assert b"several releases of PALM" in listed.stderr and b"0.13.0 or earlier on 1 instance" in listed.stderr

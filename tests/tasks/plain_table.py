@@ -169,6 +169,11 @@ class PlainTable:
         twins = [task for task in twins if task.is_unfinished and task.started_at is None]
         return [task for task in twins if task.enqueued_at == twins[-1].enqueued_at]
 
+    def oldest_wait_s(self, server: str) -> float:
+        waiting = [task for task in self.tasks if task.server == server and task.state in ("ready", "scheduled")]
+        free = [task for task in waiting if not (task.is_blocked or task.claim or self.is_paused(task))]
+        return round(max([0, *(self.now - task.ready_at for task in free)]), 1)
+
     def counts(self, server: str) -> Counter[str]:
         counts = Counter[str]()
         for task in self.tasks:

@@ -38,6 +38,7 @@ from palm.tasks.records import SCHEDULE_KEY, Lane, queue_for
 from palm.tasks.requests import KEEP_S, NewTask, request_for
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
+from palm.tasks.waits import oldest_waits_s
 from palm.wire.metadata import decode_metadata
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -783,6 +784,8 @@ class Namespace:
         dispatchers = [dispatcher.server for dispatcher in self.dispatchers]
         expected = [Backlog(server, dispatchers.count(server), **self.plain.counts(server)) for server in SERVERS]
         assert counts.backlogs(self.table) == expected
+        waits_s = oldest_waits_s(self.table)
+        assert [waits_s.get(server, 0) for server in SERVERS] == list(map(self.plain.oldest_wait_s, SERVERS))
 
     def check_filter(self) -> None:
         state, wanted = self.rng.choice([None, "waiting", "running", "done", "failed"]), self.generate_filter()

@@ -9,6 +9,7 @@ from palm.core.text.names import is_name
 from palm.runtime.client.activity import Activity, Function
 from palm.runtime.client.counter_merger import CounterMerger, Reading
 from palm.runtime.client.observer import Observation
+from palm.runtime.release import release_of
 from palm.wire.client_record import OTHER_ROUTES, RouteCounts
 
 MAX_ROUTES = 1_000
@@ -40,6 +41,8 @@ class ClusterTotals:
         self.activity = Activity()
         self.last_alive_s: dict[str, float] = {}
         """When each server last had a live instance, by server name."""
+        self.releases: set[tuple[str, str]] = set()
+        """Each server with each release of PALM that one of its instances has had."""
         self.now_s = 0.0
         """The time at which the cluster was last polled."""
         self._last_backlog_s: dict[str, float] = {}
@@ -52,6 +55,7 @@ class ClusterTotals:
         self.now_s = now_s
         self.activity.record(observation.instances, now_s)
         self.last_alive_s |= {status.instance.server: now_s for status in observation.instances}
+        self.releases |= {(status.instance.server, release_of(status.instance)) for status in observation.instances}
         self._last_backlog_s |= {server: now_s for server in observation.backlog() if is_name(server)}
         self._last_backlog_s = {
             server: at_s for server, at_s in self._last_backlog_s.items() if now_s - at_s < MISSING_SERVER_RETENTION_S

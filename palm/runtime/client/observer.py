@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
-from typing import Iterable, NamedTuple
+from typing import Iterable, NamedTuple, Sequence
 
 from palm.core.message import Instance, Peer
 from palm.errors import RegistryError
@@ -14,6 +14,7 @@ from palm.runtime.client.causes import Causes
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import POLL_INTERVAL_NS, InstanceStatus, survey_instances
+from palm.runtime.client.vanished import Vanished, VanishedInstances
 from palm.runtime.polling import wait_until
 from palm.wire.client_record import ClientRecord, decode_client
 from palm.wire.record import cluster_prefix
@@ -55,6 +56,7 @@ class Observation(NamedTuple):
     clients: dict[Peer, ClientView]
     registry_error: str = ""
     registry_usage: StorageUsage | None = None
+    vanished: Sequence[Vanished] = ()
 
     def backlog(self) -> dict[str, int]:
         """Count the messages that are waiting for each server, by server name. A message can wait in a client, in an
@@ -118,6 +120,7 @@ class Observer:
         self._error = ""
         self._usage: StorageUsage | None = None
         self._usage_due = engine.host.now()
+        self._vanished = VanishedInstances(engine.host, engine.cluster)
         self._answered_at: dict[Peer, int] = {}
         """For each instance, the start time of the last poll that the instance answered. The client status reports that
         the instance received before that time have already been fetched.
@@ -125,6 +128,7 @@ class Observer:
 
     async def observe(self) -> Observation:
         engine, started_at = self._engine, self._engine.host.now()
+        self._vanished.watch()
         error = await self._refresh_from_registry()
         instances = [link.instance for link in engine.node.instances()] if error else self._instances
         oldest = min(
@@ -137,11 +141,13 @@ class Observer:
         clients = _newest_reports(statuses, self._records)
         # If the registry stays unavailable, records that a newer report has replaced must not come back.
         self._records = {peer: view for peer, view in clients.items() if view.relay is None}
-        return Observation(statuses, clients, error, self._usage)
+        vanished = self._vanished.update(statuses, is_complete=not error)
+        return Observation(statuses, clients, error, self._usage, vanished)
 
-    def close(self) -> None:
+    async def aclose(self) -> None:
         if self._reading is not None:
             self._reading.cancel()
+        await self._vanished.aclose()
 
     async def _refresh_from_registry(self) -> str:
         """Reload the instances and clients from the registry, waiting at most `REGISTRY_TIMEOUT_NS`. Returns an error
