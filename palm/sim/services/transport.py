@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ssl
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
@@ -20,9 +21,19 @@ def open_transport(
     return transport, protocol
 
 
+def upgrade_to_tls(transport: Any, protocol: asyncio.BaseProtocol, context: ssl.SSLContext) -> asyncio.Transport:
+    """Do as `loop.start_tls` does, except that the connection stays unencrypted."""
+    if not isinstance(transport, _Transport):
+        raise TypeError(f"transport {transport!r} is not supported by start_tls()")
+    transport.set_protocol(protocol)
+    transport.extra["sslcontext"] = context
+    return transport
+
+
 class _Transport(asyncio.Transport):
     def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.Protocol, sock: SimSocket) -> None:
-        super().__init__({"socket": sock, "peername": sock.getpeername(), "sockname": sock.getsockname()})
+        self.extra: dict[str, Any] = {"socket": sock, "peername": sock.getpeername(), "sockname": sock.getsockname()}
+        super().__init__(self.extra)
         self._loop = loop
         self._protocol: Any = protocol
         self._socket = sock

@@ -24,7 +24,7 @@ from palm.ports.host import Timer
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets
 from palm.sim.services.advice import INHERITED_KIND, client_kind
-from palm.sim.services.transport import open_transport
+from palm.sim.services.transport import open_transport, upgrade_to_tls
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess, remove_from_weak_dictionaries, silence_finalizers
 from palm.sim.user_code.concurrency.stacks import greenlet
@@ -222,6 +222,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         """Connect to a simulated service. TLS options are ignored."""
         return open_transport(self, protocol_factory(), sock or await sockets.connect(host, port))
 
+    async def start_tls(self, transport: Any, protocol: Any, sslcontext: Any, **options: Any) -> Any:
+        return upgrade_to_tls(transport, protocol, sslcontext)
+
     def is_running(self) -> bool:
         return self._running
 
@@ -342,7 +345,7 @@ _IO_METHODS = (
     "connect_write_pipe", "create_datagram_endpoint", "create_server", "create_unix_connection",
     "create_unix_server", "getnameinfo", "remove_reader", "remove_signal_handler", "remove_writer",
     "sendfile", "sock_accept", "sock_recv", "sock_recv_into", "sock_recvfrom",
-    "sock_recvfrom_into", "sock_sendall", "sock_sendfile", "sock_sendto", "start_tls", "subprocess_exec",
+    "sock_recvfrom_into", "sock_sendall", "sock_sendfile", "sock_sendto", "subprocess_exec",
     "subprocess_shell",
 )  # fmt: skip
 
