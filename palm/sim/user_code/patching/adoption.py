@@ -33,7 +33,6 @@ only given to libraries that read the current date. Other libraries keep the rea
 """
 _HARMLESS = TOOLS | {"palm", "encodings"}
 """The packages whose modules create nothing that makes a search of the heap necessary."""
-_READS_CURRENT_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 
 
 class Adoption:
@@ -82,10 +81,17 @@ class Adoption:
             module, package = sys.modules.get(name), name.partition(".")[0]
             if type(module) is ModuleType and package not in TOOLS and is_library(vars(module).get("__file__") or ""):
                 self._in_libraries += references_in(module, self._is_for_libraries, in_objects=False)
-                has_date_class = any(value is datetime or value is date for value in vars(module).values())
-                if has_date_class and source_matches(module.__file__ or "", _READS_CURRENT_DATE):
+                if _reads_current_date(module):
                     self._in_libraries += references_in(module, self._is_date, in_objects=False)
         self._replace(self._in_libraries)
+
+    def adopt_dates(self, names: Iterable[str]) -> None:
+        """Give the simulated date classes to those of these libraries' modules that read the current date."""
+        for name in sorted(names):
+            module = sys.modules.get(name)
+            file = (vars(module).get("__file__") or "") if type(module) is ModuleType else ""
+            if module is not None and file.endswith(".py") and is_library(file) and _reads_current_date(module):
+                self._replace(references_in(module, self._is_date, in_objects=False))
 
     def _replace(self, references: Iterable[Reference]) -> None:
         for reference in references:
@@ -120,3 +126,12 @@ class Adoption:
 
     def _is_date(self, value: object, is_own: bool) -> bool:
         return value is datetime or value is date
+
+
+def _reads_current_date(module: ModuleType) -> bool:
+    """Whether a module asks `datetime` or `date` for the current time, under any name that it has for the class."""
+    names = [str(name) for name, value in vars(module).items() if value is datetime or value is date]
+    if not names:
+        return False
+    classes = "|".join(map(re.escape, sorted({*names, "date", "datetime"})))
+    return source_matches(module.__file__ or "", re.compile(rf"\b(?:{classes})\.(?:now|utcnow|today)\b".encode()))
