@@ -47,6 +47,7 @@ from palm.sim.user_code.concurrency.unwinding import disable_finalizers
 from palm.sim.user_code.environment import Environment
 from palm.sim.user_code.executor import UserEnvironment
 from palm.sim.user_code.processes.children import SimChild
+from palm.sim.user_code.processes.process_state import MAIN_THREAD_ID
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 from palm.sim.world import World
@@ -321,7 +322,7 @@ class Cluster:
     def _construct(self, instance: SimInstance, host: Host) -> None:
         spec = self._specs[instance.server]
         try:
-            server = _construct_server(instance.make or spec.make, UserEnvironment(host, "init"))
+            server = _construct_server(instance.make or spec.make, UserEnvironment(host, "init", MAIN_THREAD_ID))
         except StartFailed as error:
             instance.refused = error  # like a real process that exits with a traceback during startup
             host.crash()
@@ -379,7 +380,7 @@ class Cluster:
         child = self.world.host(name, machine=instance.machine, service=spec.service, costs=spec.costs)
 
         def make() -> tuple[object, ChildServer]:
-            server = _construct_server(instance.make or spec.make, UserEnvironment(child, "init"))
+            server = _construct_server(instance.make or spec.make, UserEnvironment(child, "init", MAIN_THREAD_ID))
             context = ProcessContext(spec.name, partial(self._nested_world, child, spec.name), parent.on_marked)
             bind(server, context)
             self.on_context(context)

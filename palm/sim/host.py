@@ -482,7 +482,8 @@ class Host:
     def loop(self) -> SimEventLoop:
         """Return the event loop for this process's async functions, creating it on first use."""
         if self._loop is None:
-            self._loop = SimEventLoop(self, UserEnvironment(self, "loop"))  # type: ignore[abstract]  # set at import
+            environment = UserEnvironment(self, "loop", self.state.loop_thread_id)
+            self._loop = SimEventLoop(self, environment)  # type: ignore[abstract]  # set at import
         return self._loop
 
     @property

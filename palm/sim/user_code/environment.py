@@ -59,6 +59,10 @@ class Environment(Clock, Protocol):
     def thread(self) -> threading.Thread | None:
         """The simulated thread that is running, or None for the main thread of the process."""
 
+    @property
+    def native_id(self) -> int | None:
+        """Identifies, within the process, the real thread that would run the code in production, if that is known."""
+
     def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
         """Schedule `body` to run in a new simulated thread of the current process."""
 

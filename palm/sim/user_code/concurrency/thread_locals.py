@@ -61,6 +61,12 @@ class Local(NativeLocal):
             raise AttributeError(name)
 
 
+def values_of_current_thread() -> list[Any]:
+    """Return the attributes that all `threading.local` objects have in the running simulated thread."""
+    of_thread = vars(threading.current_thread()).get("_palm_locals", {})
+    return [value for attributes, _ in of_thread.values() for value in attributes.values()]
+
+
 def _class_attribute(local: Local, name: str) -> Any:
     return next((vars(base)[name] for base in type(local).__mro__ if name in vars(base)), _MISSING)
 

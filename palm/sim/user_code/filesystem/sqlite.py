@@ -29,6 +29,12 @@ from palm.sim.user_code.filesystem import file_backups
 from palm.sim.user_code.filesystem.files import prepare_change
 from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.sim.user_code.filesystem.sqlite_clock import use_simulated_clock
+from palm.sim.user_code.filesystem.sqlite_threads import (
+    ServerThread,
+    bind_to_threads,
+    check_thread,
+    current_server_thread,
+)
 from palm.sim.user_code.patching.patches import Patches
 from palm.sim.user_code.unsupported.real_io import RealIO, watch_sqlite
 from palm.sim.user_code.user_files import is_palm_file
@@ -82,6 +88,8 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
         connection.set_trace_callback(partial(_on_statement, connection._palm))
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
         connection._palm.has_file = bool(path)
+        if options.get("check_same_thread", True):
+            connection._palm.opener = current_server_thread()
         connection._palm.is_temporary = bool(name_in_run_folder(path)) or file_backups.is_restored(path)
         return connection
 
@@ -154,6 +162,8 @@ class _State:
         self.timeout_ns = 0
         self.has_file = False
         self.is_temporary = False
+        self.opener: ServerThread | None = None
+        """The thread to which the connection is bound, if any."""
         self.is_reported = False
         """Whether the statement that is running has been reported as an effect."""
         self.has_read = False
@@ -221,7 +231,11 @@ class _Cursor(sqlite3.Cursor):
         return _run(self.connection, script, (), run, keyword="SCRIPT")  # type: ignore[return-value]  # it returns self
 
 
+bind_to_threads(_Connection, _Cursor)
+
+
 def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keyword: str = "") -> T:
+    check_thread(connection)
     process = current_process()
     if process is None or not isinstance(sql, str) or connection._palm.is_reported:
         return run()

@@ -18,6 +18,7 @@ from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.lifecycle.hooks import Hook, exception_in, lifecycle_of, run_hook
 from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
+from palm.sim.user_code.processes.process_state import MAIN_THREAD_ID
 
 START_TIME_NS = 300_000_000
 """The simulated time that a child process needs to start Python and load the user's server."""
@@ -43,6 +44,7 @@ class SimChild:
         self._not_started = self._unfinished = self._reported_at = 0
         self._notice = Notice.NONE
         self._executor = host.executor("child")
+        host.state.loop_thread_id = MAIN_THREAD_ID  # a child runs its async hooks with `asyncio.run`
         parent_host.attach(host)
         host.on_crash(lambda dead: parent_host.call_soon(lambda: parent.on_died(self._exit_reason)))
         host.call_at(host.now() + START_TIME_NS, partial(host.stacks.start, self._begin))  # a constructor may block

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from palm.sim.user_code.origin import Origin
 
+MAIN_THREAD_ID, LOOP_THREAD_ID = 1, 2
+"""The native ids of a server's main thread, and of the thread of its coroutines."""
+
 
 @dataclass(slots=True)
 class ProcessState:
@@ -22,6 +25,9 @@ class ProcessState:
         exit_origin: Where user code ended the process, as with `os._exit`, if it did.
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
+        loop_thread_id: The native id of the thread that runs coroutines.
+        last_thread_id: The highest native id that a thread has had.
+        free_thread_ids: The native ids of the threads that have ended.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
         caches: The `lru_cache` function that the process uses in place of each, if `ProcessCache` separates them.
         serial: The last number returned by `next_serial`.
@@ -34,6 +40,9 @@ class ProcessState:
     exit_origin: Origin | None = None
     threads: int = 0
     main_thread: threading.Thread | None = None
+    loop_thread_id: int = LOOP_THREAD_ID
+    last_thread_id: int = LOOP_THREAD_ID
+    free_thread_ids: list[int] = field(default_factory=list)
     pools: dict[Any, Any] = field(default_factory=dict)
     caches: dict[Any, Any] | None = None
     serial: int = 0
@@ -42,3 +51,10 @@ class ProcessState:
         """Return a number that is unique within this process, and reproducible in runs with the same seed."""
         self.serial += 1
         return self.serial
+
+    def take_thread_id(self) -> int:
+        """Return a native id for a new thread. As in the C library, it is that of the last thread to end, if any."""
+        if self.free_thread_ids:
+            return self.free_thread_ids.pop()
+        self.last_thread_id += 1
+        return self.last_thread_id

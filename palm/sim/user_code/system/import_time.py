@@ -33,7 +33,7 @@ class ImportTimeEnvironment:
         self.world = None
         self.machine = "nowhere"
         self.refuses = refuses
-        self.thread = None
+        self.thread = self.native_id = None
 
     def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
         raise HarnessError("a thread cannot run before its simulated process has started")
