@@ -24,6 +24,7 @@ from palm.sim.services.applications import Mount
 from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code.shared_modules import SharedModules, file_of
 from palm.sim.user_code.user_files import describe_error, is_user_file
+from palm.testbed.services.shared_sqlite import share_connections_between_threads
 
 _shared = cache(SharedModules)
 _numbers = count()
@@ -35,6 +36,7 @@ def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
     from palm.testbed.services.http import serve_in_background
 
     global _copies
+    share_connections_between_threads()
     applications = {}
     for name, service in scenario.world.services.items():
         if service.run is None:

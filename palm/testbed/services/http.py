@@ -34,7 +34,15 @@ def serve_in_background(applications: Mapping[Mount, Application]) -> None:
 
 
 async def _serve(applications: Mapping[Mount, Application], listeners: list[socket.socket]) -> None:
-    config = uvicorn.Config(_Router(applications), lifespan="off", ws="none", log_config=None, access_log=False)
+    config = uvicorn.Config(
+        _Router(applications),
+        lifespan="off",
+        ws="none",
+        log_config=None,
+        access_log=False,
+        date_header=False,  # as in the simulator, a response has only the fake's own headers
+        server_header=False,
+    )
     await uvicorn.Server(config).serve(listeners)
 
 
