@@ -299,6 +299,8 @@ class _Names:
         visited = {stage.server for job in jobs for stage in job.route}
         if any(self.servers[name].run.may_call_servers for name in visited):
             return  # its functions may call any server
+        if when.job is None and self.world.env.get("PALM_JOURNAL"):
+            return  # any server may get tasks
         if when.server is not None and when.server not in visited:
             node_at(node, "server").reject(
                 "a server that a job's route visits", f" (they visit {_format_names(sorted(visited))})"

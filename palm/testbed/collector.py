@@ -28,6 +28,8 @@ class Collector:
         """The names of the servers whose functions call other servers. Injected network faults do not apply to calls
         made from inside a function.
         """
+        self.journal_users: set[str] = set()
+        """The names of the servers that have opened a journal."""
         self.parent_instances: set[str] = set()
         """The names of the instances that have started a child process."""
         self.ledgers: dict[str, Ledger] = {}
@@ -72,6 +74,8 @@ class Collector:
                 self.ended.update(body)
             case "nested":
                 self.calling_servers.add(body)
+            case "journal":
+                self.journal_users.add(body)
             case "parent":
                 self.parent_instances.add(body)
             case "ledgers":

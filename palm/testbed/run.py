@@ -189,6 +189,11 @@ async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> Hi
             # A task that has started during the wait, and is still running, would look like a leak.
             still_open = await testbed.left_open()
             left_open = still_open if left_open else []
+        if not journal_url and (users := sorted(testbed.collector.journal_users)):
+            testbed.notes.append(
+                f"any tasks that {', '.join(users)} enqueued have not run, because world.env has no {JOURNAL}: "
+                'set it, for example to "sqlite:///{folder}/journal.db"'
+            )
         testbed.raise_if_failed()
         testbed.notes += describe_partial_steps(scenario, script, testbed.collector)
         return _history(scenario, testbed, script, left_open)

@@ -9,13 +9,14 @@ import os
 import signal
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 from palm.core.kinds import traits_of
 from palm.core.message import Peer
 from palm.errors import NameTaken, RegistryError, StartFailed
 from palm.net.client_world import NetWorld
 from palm.ports.child import Child, ChildConfig, Parent, StartChild
+from palm.ports.journal import Journal
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
@@ -172,7 +173,8 @@ class ServerProcess:
         submit = self._loop.call_soon_threadsafe  # called by user code, on any thread
         if name != "tasks":  # every dispatcher has a client, whether or not a function makes calls
             submit(lambda: self._agent.channel.send(nested=self._agent.config.server))
-        world = NetWorld(self._agent.settings, cluster="palm", name=name, log=lambda text: None)
+        world = _NestedWorld(self._agent.settings, cluster="palm", name=name, log=lambda text: None)
+        world.on_journal = partial(submit, lambda: self._agent.channel.send(journal=self._agent.config.server))
         self._nested_worlds.append(world)
         return world
 
@@ -207,3 +209,13 @@ class ServerProcess:
         self._agent.channel.send(**message)
         await self._agent.channel.flush()
         os._exit(0)
+
+
+class _NestedWorld(NetWorld):
+    """The world of a client in a server, which reports that it uses a journal."""
+
+    on_journal: Callable[[], object]
+
+    def journal(self, url: str) -> Journal:
+        self.on_journal()
+        return super().journal(url)

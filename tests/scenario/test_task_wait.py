@@ -184,3 +184,12 @@ def test_real_run_waits_for_tasks_up_to_its_own_limit(journal, tmp_path, monkeyp
     assert finished(result) == ["slow"]
     reasons = "1 still running, 1 awaiting a retry that is due after the time limit"
     assert result.notes == (f"2 tasks were unfinished when the checks ran: {reasons}",)
+
+
+def test_real_run_without_a_journal_says_that_no_task_has_run(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    file = write(tmp_path, "self.enqueue('shop.slow', 0)", journal="")
+    with cheap_processes():
+        result = run_real(load(file), str(file), 1, command=COMMAND)
+    [note] = result.notes
+    assert finished(result) == [] and note.startswith("any tasks that shop enqueued have not run")

@@ -63,7 +63,7 @@ TOPICS = {
         "Django API",
         "django",
         "django.task django.cancel django.set_progress django.get_progress django.Backend django.Server "
-        "django.testing.start_workers",
+        "django.testing.start_workers django.scenarios.setup django.scenarios.worker",
     ),
     "testing": Topic(
         "Simulation API",
@@ -153,6 +153,7 @@ def group_by_topic(values: dict[str, Any]) -> dict[str, list[str]]:
 def public_values() -> dict[str, Any]:
     """Return each public object by its heading. Integrations have a prefix, since `task` and `Task` would clash."""
     import palm
+    import palm.django.scenarios
     import palm.django.testing
     import palm.otel
     import palm.testing
@@ -162,6 +163,8 @@ def public_values() -> dict[str, Any]:
     for module, prefix in ((palm, ""), (palm.testing, ""), (palm.django, "django."), (palm.otel, "otel.")):
         values |= {prefix + name: getattr(module, name) for name in module.__all__}
     values["django.testing.start_workers"] = palm.django.testing.start_workers
+    values["django.scenarios.setup"] = palm.django.scenarios.setup
+    values["django.scenarios.worker"] = palm.django.scenarios.worker
     values["self.message"] = Envelope
     return values
 
