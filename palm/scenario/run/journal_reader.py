@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from functools import partial
 
+from palm.errors import JournalError
 from palm.ports.journal import Row
 from palm.scenario.run.task_wait import Query
 from palm.sim.journal import SimJournal
@@ -26,12 +26,34 @@ def journal_reader(simulated: SimJournal) -> Iterator[Query]:
     if is_simulated:
         yield simulated.peek
         return
-    with closing(shared_server().connect()) as wire:
+    with closing(_PostgresReader()) as reader:
+        yield reader.query
+
+
+class _PostgresReader:
+    """Has its own connection to the real server, which it opens for the first query."""
+
+    def __init__(self) -> None:
+        self._wire: Wire | None = None
+        self._has_tables = False
+
+    def query(self, sql: str) -> Sequence[Row]:
+        try:
+            wire = self._wire or self._connect()
+            rows = wire.query(f"SELECT to_json(found) FROM ({sql}) AS found") if self._has_tables else []
+        except (EOFError, OSError) as error:  # the run's servers may have used up the connections
+            self.close()
+            raise JournalError("PostgreSQL refused or closed the connection", "unavailable") from error
+        return [tuple(json.loads(row).values()) for row in rows]
+
+    def close(self) -> None:
+        if self._wire is not None:
+            self._wire.close()
+            self._wire = None
+
+    def _connect(self) -> Wire:
+        wire = self._wire = shared_server().connect()
         wire.exchange(startup_message(NAME, NAME))
         wire.query("SET lock_timeout = '1s'")  # a simulated process cannot release its lock meanwhile
-        has_tables = bool(wire.query(_USE_JOURNAL_SCHEMA))
-        yield partial(_query_postgres, wire) if has_tables else lambda sql: []
-
-
-def _query_postgres(wire: Wire, sql: str) -> Sequence[Row]:
-    return [tuple(json.loads(row).values()) for row in wire.query(f"SELECT to_json(found) FROM ({sql}) AS found")]
+        self._has_tables = bool(wire.query(_USE_JOURNAL_SCHEMA))
+        return wire
