@@ -53,6 +53,13 @@ def test_any_message_stays_data(payload, id, headers):
     assert {name: ast.literal_eval(written[name]) for name in fields} == fields
 
 
+def test_written_test_imports_only_public_names():
+    message = Message(route="shop.tax", payloads=[b""], id="a", at=datetime.now(UTC), headers={})
+    source = source_of_test(Project(["shop.py"], ".", None, None), message, Path("test_it.py"), ())
+    imported = {node.module for node in ast.parse(source).body if isinstance(node, ast.ImportFrom)}
+    assert imported == {"pathlib", "palm.testing"}
+
+
 def test_tries_are_counted_from_the_last_replay():
     retried, used_up, never_retried = failure("down", "OSError"), failure("down (2 tries)", "OSError"), failure()
     assert last_try([retried, used_up, retried], used_up) == 2

@@ -16,7 +16,6 @@ _TEMPLATE = '''\
 
 from pathlib import Path
 
-from palm.core.route import RouteText, parse_route
 from palm.testing import reproduce
 
 
