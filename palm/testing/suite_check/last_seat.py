@@ -9,11 +9,14 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from palm.sim.libraries.sqlalchemy import orm
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.recording.requests import Request, words_in, writes_in
 
 _MAY_WRITE_OTHERS = re.compile(r"(?is).*\b(DELETE\s+FROM|TRUNCATE|REPLACE\s+INTO)\b|\s*WITH\b.*\b(INSERT|UPDATE)\b")
 """A deletion may cascade, and `WITH` may hold several writes."""
+_CONFLICTS = (409, 410, 412, 423, 429)
+"""The statuses that blame the application's state. It may keep that in memory, where no hook sees it being read."""
 
 
 class LastSeats:
@@ -31,6 +34,8 @@ class LastSeats:
 
     def prepare(self, request: Request) -> None:
         """Ask for a copy of the database if a request may turn out to be a loser. Its endpoint is not known yet."""
+        if self._winners:
+            request.loaded_tables = orm.loaded_tables()
         for winner in self._winners.values():
             if _outline(winner) == _outline(request):
                 request.start = replace(request, copies=[], database=winner.database)
@@ -50,11 +55,15 @@ class LastSeats:
 
 def _may_depend_on(winner: Request, loser: Request) -> bool:
     """Whether the winner may have caused the refusal. Invalid input is refused without reading its writes."""
-    if loser.has_used_cache or is_repetition(winner, loser):
+    if loser.has_used_cache or loser.status in _CONFLICTS or is_repetition(winner, loser):
         return True
-    read = words_in(loser.statements)
+    writes = {write for sql in winner.statements for write in writes_in(sql)}
+    # In a test, both requests may get the same object for a row, as with `force_authenticate`, and read it without SQL.
+    if any(write.verb in ("UPDATE", "DELETE") for write in writes):
+        return True
+    read = words_in(loser.statements | loser.loaded_tables)
     indirect = words_in(winner.copies[0].indirect_names)
-    written = {write.table for sql in winner.statements for write in writes_in(sql)}
+    written = {write.table for write in writes}
     if read & (written | indirect):
         return True
     is_indirect = bool(words_in(winner.statements) & indirect)

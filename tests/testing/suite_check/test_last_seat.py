@@ -138,12 +138,13 @@ IS_FULL = {{
     "redis": lambda person: redis.get("full"),
     "pipeline": lambda person: redis.pipeline().get("full").execute()[0],
     "cache": lambda person: cache.get("full"),
+    "update": lambda person: person == "bob" or run("UPDATE logins SET person = person"),
 }}
 
 @app.post("/<how>/<person>")
 def book(how, person):
     if IS_FULL[how](person):
-        return "", 409
+        return "", 400
     run(f"INSERT INTO {{'tallied' if how == 'trigger' else 'seats'}} VALUES ('{{person}}')")
     if how in ("redis", "pipeline", "cache"):
         (cache if how == "cache" else redis).set("full", 1)
@@ -166,7 +167,7 @@ def setup_module():
 @pytest.mark.parametrize("how", {hows})
 def test_full(how):
     run("DELETE FROM seats"), redis.flushall(), cache.clear()
-    assert [app.test_client().post(f"/{{how}}/{{person}}").status_code for person in ("ann", "bob")] == [201, 409]
+    assert [app.test_client().post(f"/{{how}}/{{person}}").status_code for person in ("ann", "bob")] == [201, 400]
 """
 SQLITE_DEFINITIONS = ["CREATE TRIGGER t AFTER INSERT ON tallied BEGIN INSERT INTO tally VALUES (''); END"]
 POSTGRES_DEFINITIONS = [
@@ -179,10 +180,86 @@ POSTGRES_DEFINITIONS = [
 @pytest.mark.parametrize("driver", ["sqlite3", "psycopg"])
 def test_refusal_is_overlapped_only_if_the_write_may_have_caused_it(tmp_path, driver, request):
     if driver == "sqlite3":
-        address, definitions, causes = "hall.db", SQLITE_DEFINITIONS, ["redis", "pipeline", "cache"]
+        address, definitions, causes = "hall.db", SQLITE_DEFINITIONS, ["redis", "pipeline", "cache", "update"]
     else:
         address, definitions, causes = request.getfixturevalue("postgres_url"), POSTGRES_DEFINITIONS, ["function"]
     causes += ["table", "view", "trigger"]
     tests = HALL_TESTS.format(definitions=definitions, hows=["invalid", "unread", *causes])
     checked = check(tmp_path, "-s", hall=HALL.format(driver=driver, address=address), test_hall=tests)
     assert re.findall(r"overlapped /(\w+)/bob", checked.output) == causes, checked
+
+
+WITHOUT_A_QUERY = """
+import functools
+from fastapi import Depends, FastAPI, HTTPException
+from sqlalchemy import Column, ForeignKey, Integer, String, Table, UniqueConstraint, create_engine, select
+from sqlalchemy.orm import declarative_base, relationship, sessionmaker
+
+Base, app = declarative_base(), FastAPI()
+Session = sessionmaker(create_engine("sqlite:///show.db"), expire_on_commit=False)
+
+class Guest(Base):
+    __tablename__ = "guest"
+    name = Column(String, primary_key=True)
+
+columns = Column("show", ForeignKey("show.id")), Column("guest", ForeignKey("guest.name"))
+seat = Table("seat", Base.metadata, *columns, UniqueConstraint("guest", sqlite_on_conflict="IGNORE"))
+
+class Show(Base):
+    __tablename__ = "show"
+    id = Column(Integer, primary_key=True)
+    host = Column(String)
+    guests = relationship(Guest, secondary=seat)
+
+def session(): ...
+def current_show(): ...
+
+@functools.cache
+def seated():
+    with Session() as db:
+        return set(db.scalars(select(seat.c.guest)))
+
+@app.post("/row/{name}")
+def row(name, db=Depends(session), show=Depends(current_show)):
+    if show.host not in (None, name):
+        raise HTTPException(400)
+    show.host = name
+    db.commit()
+
+@app.post("/collection/{name}")
+def collection(name, db=Depends(session), show=Depends(current_show)):
+    if any(guest.name != name for guest in show.guests):
+        raise HTTPException(400)
+    show.guests = [db.get(Guest, name)]
+    db.commit()
+
+@app.post("/variable/{name}")
+def variable(name, db=Depends(session)):
+    if seated() - {name}:
+        raise HTTPException(409)
+    db.execute(seat.insert().values(show=1, guest=name))
+    db.commit()
+    seated().add(name)
+"""
+
+WITHOUT_A_QUERY_TESTS = """
+import pytest
+from fastapi.testclient import TestClient
+from show import *
+
+@pytest.mark.parametrize("how", ["row", "collection", "variable"])
+def test_full(how):
+    with Session() as db:
+        Base.metadata.drop_all(db.bind), Base.metadata.create_all(db.bind)
+        show = Show(id=1, guests=[])
+        db.add_all([show, Guest(name="ann"), Guest(name="bob")])
+        db.commit()
+        app.dependency_overrides = {session: lambda: db, current_show: lambda: show}
+        assert [TestClient(app).post(f"/{how}/{name}").is_success for name in ("ann", "bob")] == [True, False]
+"""
+
+
+def test_race_is_found_although_the_refusal_ran_no_query(tmp_path):
+    checked = check(tmp_path, show=WITHOUT_A_QUERY, test_show=WITHOUT_A_QUERY_TESTS)
+    raced = re.findall(r"^error: .* in POST /(\w+)/\S+ and POST", checked.output, re.MULTILINE)
+    assert sorted(raced) == ["collection", "row", "variable"], checked

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from palm.sim.libraries.sqlalchemy.unflushed import open_sessions
 from palm.sim.libraries.wrappers import Opener
 from palm.sim.user_code.user_files import package_of
 
@@ -59,6 +60,15 @@ def finish_mappings(classes: Iterable[type]) -> None:
 
 def state_of(value: object) -> Any:
     return getattr(value, "__dict__", {}).get("_sa_instance_state")
+
+
+def loaded_tables() -> set[str]:
+    """Return the tables of the rows that open sessions hold, including the rows that link loaded collections."""
+    states = [state for session in open_sessions() for state in session.identity_map.all_states() if not state.expired]
+    mappers = {state.mapper for state in states}
+    links = [relationship.secondary for mapper in mappers for relationship in mapper.relationships]
+    tables = [table for mapper in mappers for table in mapper.tables]
+    return {table.description for table in (*tables, *links) if table is not None}
 
 
 def session_opener(old: Any) -> Opener:

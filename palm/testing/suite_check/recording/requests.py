@@ -71,6 +71,7 @@ class Request:
         clean_savepoints: The savepoints that it has set while it had no write to keep.
         is_undone: Whether it has rolled back to one of those since its last write.
         statements: The SQL that it has run.
+        loaded_tables: The tables with rows that an SQLAlchemy session held when it began, and could read without SQL.
         has_used_cache: Whether it has used Redis or a cache.
         session_uses: The statements and call stacks with which it has used a table of sessions or tokens.
         has_lifespan: Whether the test has run the application's lifespan.
@@ -106,6 +107,7 @@ class Request:
     clean_savepoints: set[str] = field(default_factory=set)
     is_undone: bool = False
     statements: set[str] = field(default_factory=set)
+    loaded_tables: set[str] = field(default_factory=set)
     has_used_cache: bool = False
     start: Request | None = None
     delivery: Delivery | None = None
