@@ -9,7 +9,12 @@ from palm.cli.loading import run_program
 from palm.errors import BadRequest
 
 MODULE = """
-import abc, palm
+import abc, types, palm
+
+class Traced:
+    def __init__(self, method): self.method = method
+    def __call__(self, *args): return self.method(*args)
+    def __get__(self, server, owner): return types.MethodType(self, server)
 
 class Base(palm.RegisteredServer, abc.ABC):
     {base}
@@ -48,7 +53,12 @@ def test_base_class_without_functions_is_skipped(base: str, serves_all: bool, mo
 
 @pytest.mark.parametrize(
     "base",
-    ["def echo(self, text): ...", "@staticmethod\n    def echo(text): ...", "@palm.rpc\n    def ping(self): ..."],
+    [
+        "def echo(self, text): ...",
+        "@staticmethod\n    def echo(text): ...",
+        "@palm.rpc\n    def ping(self): ...",
+        "@Traced\n    def echo(self, text): ...",
+    ],
 )
 def test_base_class_with_a_function_is_a_server(base: str, monkeypatch) -> None:
     assert served(base, monkeypatch, serves_all=True) == ["base", "shop"]
