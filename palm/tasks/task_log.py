@@ -121,7 +121,8 @@ class TaskLog:
         if is_first and not self._is_simulated:  # a client may never run another transaction
             timer = threading.Timer(self._interval_ends_at - time.monotonic(), self.summarize)
             timer.name, timer.daemon = "palm-task-log", True
-            timer.start()
+            with suppress(RuntimeError):  # the interpreter is exiting, which also logs the summary
+                timer.start()
 
 
 _REAL_LOGS: dict[int, TaskLog] = {}

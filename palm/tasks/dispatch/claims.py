@@ -331,6 +331,7 @@ class Claims:
         final_errors = self._store_errors(tx, failures)
         self._store_undone(tx, unstarted)
 
+        to_settle: list[int]
         announce = self._announce(tx, {outcome.claim.number for outcome in outcomes})
         if final_errors:
             _prepare_upload(tx, sum(map(length_hint, final_errors[0][1])))

@@ -405,6 +405,15 @@ def test_view_reads_and_cancels_only_the_projects_tasks(settings):
     assert palm.django.get_progress(result) is None and palm.django.cancel(result) is False
 
 
+def test_failure_that_a_view_records_is_logged_only_once_its_transaction_commits(
+    caplog, django_capture_on_commit_callbacks
+):
+    [id] = table().add(request_for("mail.send", expires=0), [NewTask("", "-", b"")])
+    with django_capture_on_commit_callbacks(execute=True):
+        assert table().info(id).state == "failed" and id not in caplog.text
+    assert caplog.text.count(f"palm tasks show {id}") == 1
+
+
 def test_admin_explains_what_it_cannot_do_and_hides_other_servers(admin_client):
     [other] = table().add(request_for("mail.send"), [NewTask("", "-", b"")])
     for id in other, "missing", "%00":
