@@ -167,7 +167,7 @@ def test_own_loggers_get_the_current_message_and_any_extra_fields(tmp_path: Path
         tasks = [client.enqueue(f"shop.{name}", id, id=id) for name, id in zip(functions, ids, strict=True)]
         for task in tasks:
             task.result()
-        client.call("shop.plain", "call")
+        client.call("shop.child", "call", trace=bytes(range(16)))
         server.wait_for('"message": "call"')
         logged = {event["message"]: event for event in events(server.output) if event["logger"] == "shop"}
     assert {text: event.get("task") for text, event in logged.items()} == {
@@ -176,6 +176,7 @@ def test_own_loggers_get_the_current_message_and_any_extra_fields(tmp_path: Path
         **{id: id for id in ids},
     }
     assert [text for text, event in logged.items() if "job" not in event] == ["starting"]
+    assert logged["call"]["trace"] == bytes(range(16)).hex()
     for event in logged.values():
         json.dumps(event, allow_nan=False)
         if options:
