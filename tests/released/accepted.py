@@ -258,8 +258,20 @@ SCENARIO_TAKES_AN_ORDINARY_SERVICE = Difference(
         "tests/testbed/test_service.py::test_unsupported_part_is_refused_by_name_before_anything_starts",
     ),
 )
+SQLITE_BELONGS_TO_ITS_THREAD = Difference(
+    "a server's SQLite connection works only on the thread that opened it",
+    "0.13.0 let any simulated thread use it, and so passed servers that fail on every call in production.",
+    (
+        "tests/check/test_verdicts.py::test_correct_server_has_no_error[Outbox-60]",
+        "tests/testing/test_classic_bugs.py::test_the_bug_is_found_and_explained[Seats]",
+        "tests/testing/test_classic_bugs.py::test_the_fix_passes[Seats-0.3]",
+        "tests/testing/test_classic_bugs.py::test_the_fix_passes[Seats-10]",
+        "tests/testing/test_classic_bugs.py::test_writes_to_different_rows_are_not_called_a_race",
+    ),
+)
 
 ACCEPTED = (
+    SQLITE_BELONGS_TO_ITS_THREAD,
     SCENARIO_TAKES_AN_ORDINARY_SERVICE,
     LARGE_RESULTS_ARE_STREAMED,
     REPORT_COUNTS_REPEATS,

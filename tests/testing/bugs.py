@@ -33,7 +33,7 @@ class Seats(RegisteredServer):
     """Check, await, act."""
 
     def __init__(self, path):
-        self.sql = sqlite3.connect(path, isolation_level=None)
+        self.sql = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         self.sql.execute("CREATE TABLE IF NOT EXISTS bookings (seat, guest)")
 
     async def book(self, guest: str) -> bool:

@@ -174,9 +174,10 @@ class Outbox(Sql):
     schema = "CREATE TABLE IF NOT EXISTS outbox (key TEXT PRIMARY KEY, is_sent INT DEFAULT 0)"
 
     def on_start(self):
-        threading.Thread(target=self._relay, args=[Sql()], daemon=True).start()
+        threading.Thread(target=self._relay, daemon=True).start()
 
-    def _relay(self, sql):
+    def _relay(self):
+        sql = Sql()
         while True:
             time.sleep(2)
             with suppress(OSError, sqlite3.Error):
