@@ -7,8 +7,9 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from importlib.util import cache_from_source
 from typing import NamedTuple
 
 from palm.core.text.commands import LAUNCHERS
@@ -112,8 +113,17 @@ def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
         if switched := [path for path, target in targets.items() if os.path.realpath(path) != target]:
             yield switched[0]
             return
+        for _, path in changes:
+            _remove_bytecode(path)
         if changes:
             yield min(path for _, path in changes)
+
+
+def _remove_bytecode(path: str) -> None:
+    """Python compares a source's size and its time in whole seconds, so it can miss the second of two quick edits."""
+    if path.endswith(".py"):
+        with suppress(OSError):
+            os.remove(cache_from_source(path))
 
 
 def _readable_folders(roots: Sequence[str], is_skipped: Callable[[str], bool]) -> list[str]:
