@@ -1,5 +1,9 @@
-"""The public names of `palm`. Each is imported here and listed in `palm.__all__`."""
+"""The public names of `palm`, for type checkers. Each is also listed in `palm.__all__` and `palm.on_demand`.
 
+Importing this module loads everything that `palm.on_demand` would load later.
+"""
+
+import palm.tasks.user_transaction  # noqa: F401  # only the clients' methods use it
 from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client

@@ -267,14 +267,14 @@ def _signature(name: str, value: Any) -> str:
     """Format a signature, or the type of a property, with the annotations as the source code spells them."""
     if isinstance(value, PROPERTIES):
         getter = value.fget if isinstance(value, property) else value.func
-        return f"{name}: {getter.__annotations__['return']}"
+        return f"{name}: {getter.__annotations__['return'].replace('on_demand.', '')}"
     signature = inspect.signature(value)
     parameters = _parameters(signature, value)
     if inspect.isclass(value):
         opening, closing = f"class {name}(", ")"
     else:
         opening = f"async {name}(" if inspect.iscoroutinefunction(value) else f"{name}("
-        closing = f") -> {signature.return_annotation}"
+        closing = f") -> {signature.return_annotation}".replace("on_demand.", "")
     line = opening + ", ".join(parameters) + closing
     if len(line) <= SIGNATURE_WIDTH:
         return line

@@ -19,7 +19,6 @@ from typing import Any, NoReturn
 
 from palm.core.message import Failure
 from palm.net.threads.main_thread import flush
-from palm.runtime.user_code.runner import Raised, Rerun
 
 _GRPC_FORK_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 
@@ -78,6 +77,8 @@ def close_fd(fd: int) -> None:
 
 def exit_with_outcome(outcome: Any) -> None:
     """Exit a forked child once the user's function has returned, so that only the parent continues to serve."""
+    from palm.runtime.user_code.runner import Raised, Rerun  # a server has loaded it, and a client never needs it
+
     if isinstance(outcome, list):  # the outcomes of a batch call
         [outcome, *_] = outcome
     if isinstance(outcome, Rerun):

@@ -1,0 +1,112 @@
+"""Imports each public name, and the clients' code for tasks and named jobs, on first use.
+
+A script that only makes calls needs about half of PALM's modules. The clients write `on_demand.Task` even in
+annotations, so that `typing.get_type_hints` can resolve them. `palm.public` imports everything at once, for the
+processes that must not import PALM's code later: servers, the gateway and simulations.
+"""
+
+from __future__ import annotations
+
+import logging  # noqa: F401  # its fork hook takes a lock that imports need, so it must be registered before ours
+import os
+import sys
+from _thread import RLock
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from palm.named_jobs.jobs import NamedJobs as NamedJobs
+    from palm.named_jobs.run import AsyncRun as AsyncRun
+    from palm.named_jobs.run import Run as Run
+    from palm.named_jobs.run import RunRequest as RunRequest
+    from palm.named_jobs.sender import SendOptions as SendOptions
+    from palm.tasks import user_transaction as user_transaction
+    from palm.tasks.handles import AsyncTask as AsyncTask
+    from palm.tasks.handles import Task as Task
+    from palm.tasks.operations import TaskOperations as TaskOperations
+    from palm.tasks.operations import check_option_names as check_option_names
+    from palm.tasks.records import TaskInfo as TaskInfo
+    from palm.tasks.schedules import Schedule as Schedule
+else:
+
+    def __getattr__(name):
+        if name == "user_transaction":
+            value = _import("palm.tasks.user_transaction")
+        elif name in _MODULE_OF:
+            value = getattr(_import(_MODULE_OF[name]), name)
+        else:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        globals()[name] = value
+        return value
+
+
+NAMES = {
+    "palm.cli.run_server": ("run_server",),
+    "palm.client.aclient": ("AsyncClient",),
+    "palm.client.client": ("Client",),
+    "palm.connectors.files.connector": ("Files",),
+    "palm.connectors.kafka.connector": ("Kafka",),
+    "palm.connectors.sql.query": ("Query",),
+    "palm.connectors.sql.table": ("Table",),
+    "palm.core.ledger": ("Ledger",),
+    "palm.core.message": ("PartFailed",),
+    "palm.core.windows": ("Window", "WindowResult"),
+    "palm.messaging.jobs.job": ("Job",),
+    "palm.messaging.jobs.message_outcomes": ("Outcome",),
+    "palm.messaging.middleware": ("ClientCall",),
+    "palm.messaging.store.handles": ("AsyncStore", "Store"),
+    "palm.named_jobs.connector": ("Batch", "Connector", "RecordBatch"),
+    "palm.named_jobs.jobs": ("JobInfo", "NamedJobs"),
+    "palm.named_jobs.merge": ("Merge",),
+    "palm.named_jobs.run": ("AsyncRun", "Run", "RunRequest"),
+    "palm.named_jobs.sender": ("SendOptions",),
+    "palm.named_jobs.streams.reading": ("FailedEvent", "StreamState"),
+    "palm.named_jobs.unreadable": ("Unreadable",),
+    "palm.runtime.user_code.declarations.options": ("function",),
+    "palm.runtime.user_code.declarations.rpc": ("rpc",),
+    "palm.runtime.user_code.lifecycle.health_checks": ("health_check",),
+    "palm.runtime.user_code.log_fields": ("log_fields",),
+    "palm.runtime.user_code.middleware": ("ServerCall", "middleware"),
+    "palm.server.servers": (
+        "ButterflyServer",
+        "MapReduceServer",
+        "ReduceServer",
+        "RegisteredServer",
+        "ScatterGatherServer",
+        "SinkServer",
+        "SourceServer",
+    ),
+    "palm.server.stream_servers": ("KeyedServer", "TimedServer", "WindowedServer"),
+    "palm.tasks.handles": ("AsyncTask", "Task"),
+    "palm.tasks.operations": ("TaskOperations", "check_option_names"),
+    "palm.tasks.records": ("TaskInfo", "TaskTry"),
+    "palm.tasks.schedules": ("Schedule",),
+    "palm.wire.source_record": ("Record",),
+}
+"""The names that each module provides. The other public names are in `palm.errors`."""
+
+_MODULE_OF = {name: module for module, names in NAMES.items() for name in names}
+
+_importing = RLock()
+"""Held during an import. Two threads that enter an import cycle at different modules could otherwise get half of a
+module, and a child that is forked meanwhile would wait forever for the import to end.
+"""
+
+os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.release, after_in_child=_importing.release)
+
+
+def public_value(name: str) -> Any:
+    """Return the value of a name in `palm.__all__`."""
+    if name in _MODULE_OF:
+        return getattr(sys.modules[__name__], name)
+    return getattr(import_module("palm.errors"), name)
+
+
+def _import(module: str) -> ModuleType:
+    with _importing:
+        return import_module(module)
+
+
+_import("palm.cli.run_server")  # it notes the working directory, before the user's script can change it
+_import("palm.journal.forks")  # its fork hooks must not be added while a fork is waiting for an import

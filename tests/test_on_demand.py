@@ -1,0 +1,141 @@
+"""Public names are imported on first use. These tests need new interpreters, because pytest has loaded everything."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+
+import palm
+import palm.public
+from palm import on_demand
+from tests.support.cluster import cluster
+
+MAX_MODULES = 350
+"""The bound on PALM's modules in a script that makes one call. Before you raise it, look for an import to avoid."""
+
+LOADED = "print(*(name for name in list(sys.modules) if name.startswith('palm.')))"
+
+LOAD_THE_REST = """
+from palm import on_demand
+before = set(sys.modules)
+for names in (*on_demand.NAMES.values(), ["user_transaction"]):
+    for name in names:
+        getattr(on_demand, name)
+print(*set(sys.modules) - before)
+"""
+
+
+def output_of(*parts: str) -> str:
+    program = "\n".join(["import sys, palm", *map(dedent, parts)])
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.strip()
+
+
+def test_one_call_loads_a_bounded_number_of_modules() -> None:
+    with cluster() as made:
+        made.serve("--name", "letters")
+        loaded = output_of(f"palm.Client({made.endpoint!r}).call('letters.echo', b'a')", LOADED).split()
+    assert len(loaded) <= MAX_MODULES
+    assert not {"palm.connectors", "palm.named_jobs.run", "palm.tasks.operations", "palm.public"} & set(loaded)
+
+
+def test_names_are_those_that_type_checkers_see() -> None:
+    assert all(getattr(palm, name) is getattr(palm.public, name) for name in palm.__all__)
+
+
+@pytest.mark.parametrize("module", ["palm.cli.run", "palm.scenario.run.simulation"])
+def test_servers_and_simulations_leave_nothing_to_load_later(module: str) -> None:
+    """A server's files may be upgraded while it runs, and a simulation patches the modules that an import uses."""
+    assert output_of(f"import {module}", LOAD_THE_REST) == ""
+
+
+def test_gateway_leaves_nothing_to_load_later() -> None:
+    start = """
+        import palm.cli.main, palm.gateway.serve
+
+        async def return_at_once(*arguments, **options):
+            pass
+
+        palm.gateway.serve.serve = return_at_once
+        assert palm.cli.main.main(["gateway", "--etcd", "127.0.0.1:1"]) == 0
+    """
+    assert output_of(start, LOAD_THE_REST) == ""
+
+
+def test_type_hints_resolve_before_their_classes_are_loaded() -> None:
+    program = """
+        from typing import get_type_hints
+        methods = palm.Client.task, palm.AsyncClient.task, palm.RegisteredServer.aget_task, palm.Client.schedules
+        print(*(get_type_hints(method)["return"].__name__ for method in methods))
+    """
+    assert output_of(program) == "Task AsyncTask AsyncTask list"
+
+
+def test_working_directory_is_noted_with_the_first_name() -> None:
+    program = """
+        import os
+        palm.PalmError
+        folder = os.getcwd()
+        os.chdir("/")
+        print(palm.run_server.__globals__["_INITIAL_DIRECTORY"] == folder)
+    """
+    assert output_of(program) == "True"
+
+
+def test_threads_can_use_different_names_at_once() -> None:
+    program = """
+        from concurrent.futures import ThreadPoolExecutor
+        sys.setswitchinterval(1e-4)
+        with ThreadPoolExecutor(len(palm.__all__)) as pool:
+            print(len(list(pool.map(lambda name: getattr(palm, name), palm.__all__))))
+    """
+    assert output_of(program) == str(len(palm.__all__))
+
+
+def test_fork_waits_for_the_import_of_another_thread() -> None:
+    """The child would otherwise inherit the lock of a half-imported module."""
+    program = """
+        import os, signal, threading, warnings
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of forks with threads
+        palm.Client
+        is_importing, is_forking = threading.Event(), threading.Event()
+
+        def pause(event, arguments):
+            if event == "import" and arguments[0] == "palm.tasks.table":
+                is_importing.set()
+                is_forking.wait()
+
+        sys.addaudithook(pause)
+        os.register_at_fork(before=is_forking.set)
+        threading.Thread(target=lambda: palm.Task).start()
+        assert is_importing.wait(60)
+        if os.fork() == 0:
+            signal.alarm(60)
+            os._exit(palm.Task.__name__ != "Task" or palm.Files.__name__ != "Files")
+        print(os.wait()[1])
+    """
+    assert output_of(program) == "0"
+
+
+def test_first_task_can_be_enqueued_at_exit(tmp_path) -> None:
+    program = f"""
+        import atexit
+        palm.Client(ENDPOINT).close()
+
+        @atexit.register
+        def enqueue():
+            with palm.Client(ENDPOINT, journal={str(tmp_path / "journal.db")!r}) as client:
+                print(client.enqueue("shop.bill", b"", id="last").id, palm.Files.__name__)
+    """
+    with cluster() as made:
+        assert output_of(f"ENDPOINT = {made.endpoint!r}", program) == "last Files"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [names[0] for names in on_demand.NAMES.values()])
+def test_each_module_can_be_the_first(name: str) -> None:
+    assert output_of(f"from palm import on_demand; print(on_demand.{name}.__name__)") == name
