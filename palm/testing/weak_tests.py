@@ -8,7 +8,7 @@ class WeakTestWarning(UserWarning):
     Under `explore`, the reasons are:
 
     - Some source lines got no fault, because the budget ended first. The warning lists them.
-    - A run differed from the first one before its fault. Usually a library's cache or another global has survived, and
+    - A run differed from the first one before its fault. Usually a shared global or a library's cache has survived, and
       later runs skip the code that filled it. Reset it at the start of the test.
     - An instance got no work, or no fault touched a message.
     - The two versions of an upgrade never ran at the same time.

@@ -166,6 +166,7 @@ def _wrap_test(
         session.before_runs()
         if session.modules is None:
             session.modules = ModuleState(sys.modules.get(test.__module__), test_code=[test, *session.fixture_code()])
+        session.modules.watch_shared_changes()
         runner = Runner(body, session.fixtures, session.modules, sim_options)
         _explore(runner, options, session, arguments)
 

@@ -7,17 +7,20 @@ for each file, and a syntax tree is kept only if its statements are needed.
 from __future__ import annotations
 
 import ast
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from functools import cache
 from importlib.util import resolve_name
 from pathlib import Path
-from typing import NamedTuple
+from types import ModuleType
+from typing import Any, NamedTuple
 
 from palm.sim.user_code.user_files import is_user_file
 
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+_TEST_MODULE = re.compile(r"tests?|test_.*|.*_test|conftest|__main__")
 _TAKE_NAMES = frozenset({"getattr", "setattr", "delattr", "patch", "object", "dict", "import_module", "spy"})
 """The functions whose string arguments name variables, as in `monkeypatch.setattr("shop.sent", [])`."""
 
@@ -31,10 +34,20 @@ class Import(NamedTuple):
 
 
 class Uses(NamedTuple):
-    """The names and the attributes that some code uses, each with the number of the first line that does."""
+    """The names and the attributes that some code uses, each with the number of the first line that does.
+
+    Attributes:
+        own_attributes: Each `self.NAME` in a class without base classes, as the names of the class and the attribute.
+    """
 
     names: dict[str, int]
     attributes: dict[str, int]
+    own_attributes: dict[tuple[str, str], int]
+
+
+def is_test_module(module: ModuleType) -> bool:
+    is_plugin = any(name.startswith("pytest_") for name in vars(module))
+    return is_plugin or any(map(_TEST_MODULE.fullmatch, module.__name__.split(".")))
 
 
 def source_of(module: str) -> str:
@@ -79,15 +92,17 @@ def _used_by_definition_in(file: str, name: str) -> Uses:
 
 
 def _used_by(code: list[ast.stmt]) -> Uses:
-    uses = Uses({}, {})
+    uses = Uses({}, {}, {})
 
-    def add(lines: dict[str, int], name: str, line: int) -> None:
+    def add(lines: dict[Any, int], name: Hashable, line: int) -> None:
         lines[name] = min(line, lines.get(name, line))
 
-    for node in (node for statement in code for node in ast.walk(statement)):
+    for node, class_of_self in _with_class_of_self(code):
         match node:
             case ast.Name(id=name):
                 add(uses.names, name, node.lineno)
+            case ast.Attribute(value=ast.Name(id="self"), attr=name) if class_of_self:
+                add(uses.own_attributes, (class_of_self, name), node.lineno)
             # `sim.redis` is the simulation's method, and must not share a variable of the same name.
             case ast.Attribute(value=owner, attr=name) if getattr(owner, "id", "") != "sim":
                 add(uses.attributes, name, node.lineno)
@@ -96,6 +111,23 @@ def _used_by(code: list[ast.stmt]) -> Uses:
                 for part in ".".join(strings).split(".") if strings else ():
                     add(uses.attributes, part, node.lineno)
     return uses
+
+
+def _with_class_of_self(code: list[ast.stmt]) -> Iterator[tuple[ast.AST, str]]:
+    """Yield each node, and the class that `self` is an instance of there, if it is known and has no base classes."""
+    pending: list[tuple[ast.AST, str, str]] = [(statement, "", "") for statement in code]
+    for node, class_of_self, enclosing_class in pending:
+        if _takes_self(node):
+            class_of_self = enclosing_class  # a replacement for another class's method has none
+        yield node, class_of_self
+        own_name = node.name if isinstance(node, ast.ClassDef) and not node.bases else ""
+        pending += [(child, class_of_self, own_name) for child in ast.iter_child_nodes(node)]
+
+
+def _takes_self(node: ast.AST) -> bool:
+    if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+        return False
+    return any(parameter.arg == "self" for parameter in (*node.args.posonlyargs, *node.args.args))
 
 
 def _is_test_code(node: ast.stmt) -> bool:

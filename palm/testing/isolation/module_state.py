@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -18,12 +17,10 @@ from palm.sim.user_code.patching.references import related_modules
 from palm.sim.user_code.processes.process_globals import ProcessGlobals, Sharing
 from palm.sim.user_code.unsupported.real_io import watch_open_sqlite
 from palm.sim.user_code.user_files import short_name
-from palm.testing.isolation.module_source import imports, source_of
-from palm.testing.isolation.shared_changes import SharedChanges
+from palm.testing.isolation.module_source import imports, is_test_module, source_of
+from palm.testing.isolation.shared_changes import Holder, SharedChanges
 from palm.testing.isolation.shared_names import SharedNames
 from palm.testing.isolation.web_tests import calls_serve_web, serves_one_plain_process
-
-_TEST_MODULE = re.compile(r"tests?|test_.*|.*_test|conftest|__main__")
 
 
 class ModuleState:
@@ -71,20 +68,28 @@ class ModuleState:
         ]
 
     def watch_shared_changes(self) -> SharedChanges:
-        """Note from now on which shared globals the processes change, as every web test does."""
+        """Note from now on which shared globals the processes change, as web tests and `explore` do."""
         self._changes = self._changes or SharedChanges(self.globals)
         return self._changes
 
     def describe_shared_changes(self) -> Iterator[str]:
-        """Yield a note on each shared global that a web test's processes have changed."""
-        for holder, name in self._changes.changed if self._changes else ():
+        """Yield a note on each shared global that the processes have changed, or used as a lock."""
+        if self._changes is None:
+            return
+        subject = "the application" if self.serves_web else "a server"
+        for name, place in self._with_places(self._changes.changed):
+            yield f"{subject} changed `{name}`, which all processes share because of {place}"
+        for name, place in self._with_places(self._changes.locks):
+            yield f"{subject} took the lock `{name}`, which all processes share because of {place}"
+
+    def _with_places(self, variables: list[tuple[Holder, str]]) -> Iterator[tuple[str, str]]:
+        for holder, name in variables:
             mention = self._shared.in_holder(holder).get(name)
             if mention is not None and mention.line:  # no line shares the attributes of a test's class
                 owner = (
                     holder.__name__ if isinstance(holder, ModuleType) else f"{holder.__module__}.{holder.__qualname__}"
                 )
-                place = f"{short_name(mention.file)}:{mention.line}"
-                yield f"the application changed `{owner}.{name}`, which all processes share because of {place}"
+                yield f"{owner}.{name}", f"{short_name(mention.file)}:{mention.line}"
 
     @contextmanager
     def restored(self) -> Iterator[None]:
@@ -101,8 +106,3 @@ class ModuleState:
             return Sharing(set(vars(holder)), set(vars(holder)))
         mentions = self._shared.in_holder(holder)
         return Sharing(set(mentions), {name for name, mention in mentions.items() if mention.is_direct})
-
-
-def is_test_module(module: ModuleType) -> bool:
-    is_plugin = any(name.startswith("pytest_") for name in vars(module))
-    return is_plugin or any(map(_TEST_MODULE.fullmatch, module.__name__.split(".")))

@@ -1,4 +1,4 @@
-"""Notices which of the shared globals the application changes.
+"""Notices which of the shared globals the application changes, or uses as locks.
 
 A fixture that empties a cache names it, so all processes share it, and a stale copy can no longer fail the test. That
 cannot be told from a list of fake emails, which must be shared. So both are reported, and the user decides.
@@ -14,6 +14,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from palm.sim.libraries.orm_models import belongs_to_orm, is_model
+from palm.sim.user_code.concurrency.locks import Lock, RLock
 from palm.sim.user_code.processes.forking import is_application, is_cache
 from palm.sim.user_code.processes.mutable_parts import Part, Snapshot, is_opaque, library_globals, parts_of
 from palm.sim.user_code.processes.process_globals import MAX_LIBRARY_PARTS, ProcessGlobals
@@ -31,10 +32,12 @@ class SharedChanges:
 
     Attributes:
         changed: The module or class and the name of each variable that a process has changed, in any run so far.
+        locks: Likewise, each variable whose lock a process has taken. Real processes would not exclude each other.
     """
 
     def __init__(self, state: ProcessGlobals) -> None:
         self.changed: list[tuple[Holder, str]] = []
+        self.locks: list[tuple[Holder, str]] = []
         self._state = state
         self._variables: list[_Variable] = []
         self._holders = 0
@@ -42,6 +45,9 @@ class SharedChanges:
         state.before_switch = self._before_switch
 
     def _before_switch(self, leaving: object) -> None:
+        for variable in [variable for variable in self._variables if variable.was_locked()]:
+            if leaving is not None and (variable.holder, variable.name) not in self.locks:
+                self.locks.append((variable.holder, variable.name))
         for variable in [variable for variable in self._variables if variable.has_changed()]:
             # The test's own changes are not reported.
             if leaving is None:
@@ -66,8 +72,17 @@ class _Variable:
         self._value = vars(self.holder).get(self.name)
         self._caches: list[Any] = []
         self._large: list[Collection[Any]] = []
+        self._locks: list[Lock | RLock] = []
         self._snapshot = Snapshot(list(self._parts()))
         self._sizes = self._measure()
+        self._acquisitions = sum(lock.acquisitions for lock in self._locks)
+
+    def was_locked(self) -> bool:
+        """Whether one of its locks has been taken since the last call."""
+        if not self._locks:
+            return False
+        earlier, self._acquisitions = self._acquisitions, sum(lock.acquisitions for lock in self._locks)
+        return self._acquisitions != earlier
 
     def has_changed(self) -> bool:
         is_assigned = vars(self.holder).get(self.name) is not self._value
@@ -79,6 +94,8 @@ class _Variable:
     def _parts(self) -> Iterator[Part]:
         values, seen, in_libraries = [self._value], set[int](), library_globals()
         for value in values:
+            if type(value) in (Lock, RLock):
+                self._locks.append(value)
             if is_opaque(value) or id(value) in seen or id(value) in in_libraries or self._is_skipped(value):
                 continue
             seen.add(id(value))

@@ -21,6 +21,7 @@ from palm.sim.user_code.processes.forking import is_application
 from palm.testing.isolation.module_source import (
     Uses,
     imports,
+    is_test_module,
     source_of,
     statements,
     used_by_definition,
@@ -74,7 +75,11 @@ class SharedNames:
         # An application may import hundreds of modules late, such as migrations, and the test names hardly any.
         if any(map(self._is_reached, self._note_new_modules())) or owner in self._unfinished:
             self._search()
-        return self._mentions.get(owner, {})
+        if isinstance(holder, ModuleType):
+            return self._mentions.get(owner, {})
+        owners = [*(_own(kind.__module__, kind.__name__) for kind in _relatives(holder)), _ANY_CLASS]
+        found = [pair for owner in owners for pair in self._mentions.get(owner, {}).items()]
+        return dict(sorted(found, key=lambda pair: pair[1].is_direct))
 
     def _note_new_modules(self) -> list[str]:
         """Return the user's modules that have been loaded since the last call."""
@@ -132,13 +137,34 @@ class SharedNames:
     def _variables_in(self, module: str, uses: Uses) -> Iterator[tuple[str, str, int]]:
         """Yield the owner, the name and the line of each global or class variable that some code may refer to."""
         yield from ((module, name, line) for name, line in uses.names.items())
-        if not uses.attributes:
+        in_any_class, in_modules = dict(uses.attributes), dict(uses.attributes)
+        for (kind, name), line in uses.own_attributes.items():
+            in_modules[name] = min(line, in_modules.get(name, line))
+            if module in self._tests or is_test_module(sys.modules[module]):
+                yield _own(module, kind), name, line  # a fake's `self.lock` is not a server's `lock`
+            else:
+                in_any_class[name] = in_modules[name]
+        if not in_modules:
             return
         renamed = [_last_name(original or source) for alias, source, original in imports(module) if alias in uses.names]
-        last_names = dict.fromkeys([*uses.names, *uses.attributes, *renamed])
+        last_names = dict.fromkeys([*uses.names, *in_modules, *renamed])
         self._possible_owners.update(last_names)
         owners = [owner for last_name in last_names for owner in self._by_last_name.get(last_name, ())]
-        yield from ((owner, name, line) for owner in (_ANY_CLASS, *owners) for name, line in uses.attributes.items())
+        yield from ((_ANY_CLASS, name, line) for name, line in in_any_class.items())
+        yield from ((owner, name, line) for owner in owners for name, line in in_modules.items())
+
+
+def _own(module: str, kind: str) -> str:
+    """Return the owner of the attributes that a test's class uses as `self.NAME`."""
+    return f"{module}:{kind}"
+
+
+def _relatives(kind: type) -> list[type]:
+    """Return the classes whose `self` may have this class's attributes: its bases, and those of its subclasses."""
+    subclasses = [kind]
+    for subclass in subclasses if kind is not object else ():
+        subclasses += type.__subclasses__(subclass)
+    return list({id(base): base for subclass in subclasses for base in subclass.__mro__}.values())
 
 
 def _last_name(module: str) -> str:

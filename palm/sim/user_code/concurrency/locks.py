@@ -31,6 +31,7 @@ class Lock:
         self._lock: Any = allocate()
         self._waiting: list[Callable[[], None]] = []
         self._holder: Any = None
+        self.acquisitions = 0
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         environment = current_environment()
@@ -49,6 +50,7 @@ class Lock:
                     self._holder.at_end(self._release_if_orphaned)
                 environment.wait(self._waiting, remaining_ns)
         self._holder = None if environment is None else environment.process
+        self.acquisitions += 1
         return True
 
     def release(self) -> None:
@@ -85,6 +87,10 @@ class RLock:
         self._lock = Lock()
         self._owner: object = None
         self._count = 0
+
+    @property
+    def acquisitions(self) -> int:
+        return self._lock.acquisitions
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if not self._is_owned():

@@ -14,7 +14,7 @@ from functools import partial
 from types import ModuleType
 from unittest.mock import Mock
 
-from palm.testing.isolation.module_state import is_test_module
+from palm.testing.isolation.module_source import is_test_module
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.runs import Commits, ReplayRun
 from palm.testing.suite_check.results import ReplayDiffers, RolledBack

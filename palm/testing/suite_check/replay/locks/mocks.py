@@ -19,7 +19,7 @@ from uuid import UUID
 from palm.sim.libraries.mock import MockCall, watch_results
 from palm.sim.user_code.origin import current_origin
 from palm.sim.user_code.patching.references import related_modules
-from palm.testing.isolation.module_state import is_test_module
+from palm.testing.isolation.module_source import is_test_module
 from palm.testing.suite_check.replay.locks.table import MOCK, LockTable
 
 _LOCK_WORD = re.compile(r"(?:(?<![A-Za-z])(?i:(?:red|file)?lock(?:ed)?|mutex)|Lock|Mutex)(?![a-z])")
