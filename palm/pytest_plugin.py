@@ -114,6 +114,11 @@ def add_suite_check_options(add_option: Callable[..., object]) -> None:
         metavar="SECONDS",
         help="CPU time for the check's replays (default: no limit)",
     )
+    add_option(
+        "--palm-every-request",
+        action="store_true",
+        help="replay every writing request within the budget, and not only the first of each kind",
+    )
     add_option("--palm-steps", action="store_true", help="show every step of the check's findings")
     add_option(
         "--palm-accept",
@@ -155,6 +160,8 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--palm-check-budget, --palm-steps and --palm-accept need --palm-check")
     elif config.getoption("--palm-accept-all"):
         raise pytest.UsageError("--palm-accept-all needs --palm-check")
+    elif config.getoption("--palm-every-request"):
+        raise pytest.UsageError("--palm-every-request needs --palm-check")
     saves_headers = config.getoption("--palm-save-headers")
     if file := config.getoption("--palm-save-calls"):
         from palm.testing.server_check.saved.saving import CallSaver

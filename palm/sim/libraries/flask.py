@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from palm.sim.libraries.web import without_converters
-from palm.sim.libraries.wrappers import calling_after, calling_first
+from palm.sim.libraries.wrappers import calling_after, calling_first, running_inside
 
 OWN_KEYS = ("werkzeug.request", "werkzeug.socket", "werkzeug.debug.preserve_context", "flask._preserve_context")
 """The entries of a WSGI environment that belong to one call, or make Flask keep its context for the test."""
@@ -39,3 +41,16 @@ def watch_errors(on_raised: Callable[[BaseException], None], on_unhandled: Calla
         kind = flask.Flask  # older versions have signals only if blinker is installed
         kind.handle_user_exception = calling_first(lambda app, error: on_raised(error), kind.handle_user_exception)
         kind.handle_exception = calling_first(lambda app, error: on_unhandled(error), kind.handle_exception)
+        # Flask-CORS and Flask-RESTX have bound those two methods at their set-up, so also watch the calls before them.
+        kind.preprocess_request = running_inside(partial(_reporting, on_raised), kind.preprocess_request)
+        kind.dispatch_request = running_inside(partial(_reporting, on_raised), kind.dispatch_request)
+        kind.full_dispatch_request = running_inside(partial(_reporting, on_unhandled), kind.full_dispatch_request)
+
+
+@contextmanager
+def _reporting(on_error: Callable[[BaseException], None], *args: object) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # reported, and raised again
+        on_error(error)
+        raise

@@ -7,6 +7,7 @@ import json
 import pickletools
 import re
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 RESULT, TASK = "result", "task"
@@ -16,6 +17,8 @@ MARK = "generated_"
 
 _PICKLE = re.compile(rb".{0,16}?(?=\x80[\x02-\x05])", re.DOTALL)
 """The bytes before a pickle, in which caches keep an expiry time."""
+_BYTEA = re.compile(r"\\x(?:[0-9a-f]{2})*")
+"""Bytes, as PostgreSQL's `to_json` writes them."""
 
 Path = tuple[str | int, ...]
 """The keys and indexes that lead to a part of a JSON value."""
@@ -72,6 +75,21 @@ def parse(data: bytes | str) -> Any:
         return json.loads(text)
     except (ValueError, RecursionError):
         return text
+
+
+def parse_postgres_row(text: str | bytes) -> dict[str, Any]:
+    """Return a row from `to_json` with the values that SQLite would give: `bytea` as bytes, and no digit lost."""
+    return {column: _with_bytes(value) for column, value in json.loads(text, parse_float=_exact_number).items()}
+
+
+def _with_bytes(value: Any) -> Any:
+    if isinstance(value, list):
+        return list(map(_with_bytes, value))
+    return bytes.fromhex(value[2:]) if isinstance(value, str) and _BYTEA.fullmatch(value) else value
+
+
+def _exact_number(text: str) -> float | str:
+    return float(text) if Decimal(repr(float(text))) == Decimal(text) else text
 
 
 def _parts_of_pickle(data: bytes) -> list[Any]:

@@ -32,12 +32,15 @@ _POSTGRES_TABLES = """SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND
 
 
 def read_state(sim: Simulation, inspector: Inspector) -> list[Fact]:
-    return [*read_data(sim, inspector, file_paths(sim)), *_tasks(inspector)]
+    # The ids of accepted errors depend on the values, so those of `bytea` stay in hex.
+    return [*read_data(sim, inspector, file_paths(sim), parse), *_tasks(inspector)]
 
 
-def read_data(sim: Simulation, inspector: Inspector, files: Iterable[Path]) -> list[Fact]:
-    """Return the state without the tasks."""
-    rows = _postgres(inspector) if sim.services.postgres_url else ()
+def read_data(
+    sim: Simulation, inspector: Inspector, files: Iterable[Path], parse_row: Callable[[bytes], Any]
+) -> list[Fact]:
+    """Return the state without the tasks. `parse_row` receives the JSON of each row in PostgreSQL."""
+    rows = _postgres(inspector, parse_row) if sim.services.postgres_url else ()
     return [*_files(sim, files), *rows, *_redis(sim), *_store(sim), *_http(sim), *_mail(sim)]
 
 
@@ -116,10 +119,10 @@ def _omits(statements: list[str], table: str, column: str) -> bool:
     return bool(named) and all(columns and column not in re.findall(r"\w+", columns) for columns in named)
 
 
-def _postgres(inspector: Inspector) -> Iterator[Fact]:
+def _postgres(inspector: Inspector, parse_row: Callable[[bytes], Any]) -> Iterator[Fact]:
     for table in map(bytes.decode, inspector.query_postgres(_POSTGRES_TABLES)):
         rows = inspector.query_postgres(f"SELECT to_json(palm_row) FROM {table} palm_row")
-        yield from (Fact.of("table", table, parse(row)) for row in rows)
+        yield from (Fact.of("table", table, parse_row(row)) for row in rows)
 
 
 def _redis(sim: Simulation) -> Iterator[Fact]:

@@ -44,6 +44,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
         palm_steps: bool = False,
         palm_accept: list[str] | None = None,
         palm_accept_all: bool = False,
+        palm_every_request: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(*args, **options | {"parallel": 0})
@@ -56,7 +57,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
         except BadRequest as error:
             raise CommandError(str(error)) from error
         self._palm_budget_s, self._palm_shows_steps = palm_check_budget, palm_steps
-        self._palm_checks_all = palm_check_all
+        self._palm_checks_all, self._palm_replays_repeats = palm_check_all, palm_every_request
 
     @classmethod
     def add_arguments(cls, parser: ArgumentParser) -> None:
@@ -80,7 +81,7 @@ class DjangoCheckRunner(_ProjectsRunner):  # type: ignore[misc]  # the base is k
 
         with tempfile.TemporaryDirectory(prefix="palm-check-") as folder, patched(unittest.TestCase, "run", run):
             ledger = Ledger(folder, show_progress)
-            scheduler.start(ledger, self._palm_budget_s)
+            scheduler.start(ledger, self._palm_budget_s, replays_repeats=self._palm_replays_repeats)
             self._palm_scheduler, self._palm_planner = scheduler, Planner(ledger, self._palm_budget_s)
             failures = super().run_tests(*args, **options)
             report = self._palm_reporter.finish(ledger)

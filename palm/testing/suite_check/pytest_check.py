@@ -53,7 +53,7 @@ class PytestCheck:
                 raise pytest.UsageError(str(error)) from error
             self._ledger = Ledger(tempfile.mkdtemp(prefix="palm-check-"), self._show_progress)
             config.add_cleanup(partial(shutil.rmtree, self._ledger.folder, ignore_errors=True))
-        self._scheduler.start(self._ledger, budget_s)
+        self._scheduler.start(self._ledger, budget_s, replays_repeats=config.getoption("--palm-every-request"))
         if self._checks_all:
             config.pluginmanager.register(PytestReruns(Planner(self._ledger, budget_s), self._scheduler.stop))
 

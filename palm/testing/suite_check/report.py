@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from palm.testing.findings.finding_text import advise_accepting, counted, describe_counts, wrapped
 from palm.testing.suite_check.grouping import Occurrence, group_by_race, group_replay
-from palm.testing.suite_check.results import Result, SuiteFinding
+from palm.testing.suite_check.results import ONLY_CACHE, Result, SuiteFinding
 
 MAX_LISTED_ENDPOINTS = 10
 
@@ -41,7 +41,9 @@ class SuiteReport:
 
     def __init__(self, results: Sequence[Result], accepted_ids: Collection[str], *, checks_all: bool = False) -> None:
         self._checks_all = checks_all
-        self.notes = sorted({f"note: {result.reason}" for result in results if result.is_note})
+        self.notes = sorted({f"note: {result.reason}" for result in results if result.is_note and result.reason})
+        self._writing_requests = sum(result.writing_requests for result in results)
+        self._repeats = sum(result.repeats for result in results)
         results = _with_distinct_names([result for result in results if not result.is_note])
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
@@ -78,8 +80,18 @@ class SuiteReport:
             lines += wrapped([_NOTHING_SEEN, _NO_FUNCTION_SEEN] if self._checks_all else [_NOTHING_SEEN])
         lines += self.notes
         lines.append(_ONLY_COPIES if self._checks_all else _ONLY_REQUESTS)
+        lines += self._describe_unreplayed()
         counts = describe_counts(self._errors, len(self.races) - self._errors, len(self._accepted))
         return [*lines, f"{counts}. {self._describe_coverage()}"]
+
+    def _describe_unreplayed(self) -> Iterator[str]:
+        singles = [result for result in self._results if len(result.endpoints) == 1]
+        replayed = sum(result.is_replayed for result in singles)
+        if count := self._writing_requests - replayed:
+            total = counted(self._writing_requests, "writing request")
+            calls = " (including direct calls)" if any(result.is_function for result in singles) else ""
+            advice = f" --palm-every-request also replays the {self._repeats} of a known kind." if self._repeats else ""
+            yield f"{count} of {total}{calls} {'was' if count == 1 else 'were'} not replayed.{advice}"
 
     def _describe_coverage(self) -> str:
         functions = {name for name, results in self._by_endpoint.items() if results[0].is_function}
@@ -138,7 +150,12 @@ class SuiteReport:
         undone = {result.endpoints[0] for result in singles if result.is_rolled_back}.difference(self._by_endpoint)
         if undone:
             yield f"note: all writes were rolled back in {_listed(undone)}."
-        silent = {result.endpoints[0] for result in singles if not result.has_written} - undone
+        cached = {result.endpoints[0] for result in singles if result.reason == ONLY_CACHE}.difference(
+            self._by_endpoint
+        )
+        if cached:
+            yield f"note: only Django's cache was written in {_listed(cached)}."
+        silent = {result.endpoints[0] for result in singles if not result.has_written} - undone - cached
         silent.difference_update(self._by_endpoint)
         if functions := silent.intersection(result.endpoints[0] for result in singles if result.is_function):
             yield f"note: these functions were not checked, because no write was seen: {_listed(functions)}."

@@ -57,9 +57,10 @@ class Reporter:
         return report
 
     def _accept_all(self) -> list[str]:
-        """Save the current id of each finding. A former id, such as `sqlite:locked`, would cover future ones too."""
-        findings = self._report().findings
-        ids = sorted(finding.id for finding, _ in findings)
+        """Save an id for each cause, because the outcome that shows depends on which test comes first."""
+        findings = [finding for finding, _ in self._report().findings]
+        with_errors = {finding.cause for finding in findings if finding.is_error}
+        ids = sorted({finding.cause_id for finding in findings if finding.is_error or finding.cause not in with_errors})
         try:
             accepted.accept(self._file, ids)
         except (BadRequest, OSError) as error:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 BUDGET_SPENT = "the budget was spent; raise --palm-check-budget"
+ONLY_CACHE = "it wrote only to Django's cache"
 
 
 class NotChecked(Exception):
@@ -59,9 +60,14 @@ class SuiteFinding(Struct):
         return f"{self.cause}:{self.kind.replace(' ', '-')}"
 
     @property
+    def cause_id(self) -> str:
+        """The name that accepts the cause's other outcomes too, but no error if this is only a question."""
+        return f"{self.cause}:{'all' if self.is_error else 'questions'}"
+
+    @property
     def ids(self) -> set[str]:
         """All names that accept the finding."""
-        return {self.id, *self.former_ids}
+        return {self.id, self.cause_id, f"{self.cause}:all", *self.former_ids}
 
 
 class Checked(NamedTuple):
@@ -89,6 +95,9 @@ class Result(Struct):
         is_note: Whether `reason` is a note about the whole run, and there are no endpoints.
         is_function: Whether this is the result for a server's function or a task.
         is_only_overlapped: Whether the function was not killed, because nothing would deliver its message again.
+        is_replayed: Whether a replay has given a verdict.
+        writing_requests: If this is a note without a reason, how many of the test's requests and calls wrote.
+        repeats: How many of those were left out only because `--palm-every-request` was not given.
     """
 
     test: str
@@ -107,3 +116,6 @@ class Result(Struct):
     is_skipped: bool = False
     is_repeated_refresh: bool = False
     is_note: bool = False
+    is_replayed: bool = False
+    writing_requests: int = 0
+    repeats: int = 0

@@ -1,7 +1,7 @@
 """Decides which of the tests' requests are replayed, forks a child for each, and runs the children between tests.
 
 A suite may send thousands of requests, and checking one takes many runs. Most of them take the same path through the
-application, so only the first of each `Request.kind` is checked.
+application, so only the first of each `Request.kind` is checked, unless the user asks for the *repeats* too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from palm.errors import HarnessError
-from palm.sim.libraries.django import sessions
+from palm.sim.libraries.django import caches, sessions
 from palm.sim.libraries.wrappers import describe_failed_hook
 from palm.sim.services.postgres import server as postgres
 from palm.sim.user_code.patching.imports import when_imported
@@ -35,6 +35,7 @@ from palm.testing.suite_check.replay.confinement import Parent
 from palm.testing.suite_check.replay.hooks import failed_hooks
 from palm.testing.suite_check.results import (
     BUDGET_SPENT,
+    ONLY_CACHE,
     Checked,
     NotChecked,
     ReplayDiffers,
@@ -53,8 +54,10 @@ MAX_ATTEMPTS = 3
 """How many requests of one kind a process tries, if they cannot be replayed. Another test may have simpler mocks."""
 MAX_EARLY_FORKS = 5
 """How many requests to a new path get a fork before they begin, in case they turn out to write."""
+MAX_REPEATS = 50
+"""How many of one test's repeats are replayed. Each keeps a process until the test ends."""
 PAIRS_SHARE = 0.5
-"""Pairs are tried only while less than this share of the budget is spent, so that the rest goes to new endpoints."""
+"""Pairs and repeats are tried only until this share of the budget is spent, so that the rest goes to new endpoints."""
 MIN_NEW_MODULES = 30
 """How many modules must have been imported for another warm-up to pay."""
 _LATE_FIELDS = ("status", "route", "is_route_new", "view", "mutations", "body", "tests_writes", "endings", "is_undone")
@@ -70,7 +73,7 @@ class _Job(NamedTuple):
     postgres: postgres.PostgresServer | None
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Pending:
     """A replay that waits for the end of its test.
 
@@ -78,12 +81,14 @@ class _Pending:
         claim: The group and the name under which the ledger has it.
         children: Snapshots from after the request and, if there is a second, from before it.
         database: The database for the first snapshot, if it is not simply the first request's.
+        is_repeat: Whether only `--palm-every-request` has it replayed. It then does not own its claim.
     """
 
     requests: list[Request]
     claim: tuple[str, str]
     children: list[Child[Checked]]
     database: DatabaseCopy | None = None
+    is_repeat: bool = False
 
 
 class Scheduler:
@@ -112,9 +117,10 @@ class Scheduler:
         self._endpoints_by_insert: dict[tuple[str, int], set[str]] = {}
         self._warm_module_count = 0
         self._spent_share = 0.0
+        self._tally = _new_tally()
 
-    def start(self, ledger: Ledger, budget_s: float | None) -> None:
-        self._ledger, self._budget_s = ledger, budget_s
+    def start(self, ledger: Ledger, budget_s: float | None, *, replays_repeats: bool = False) -> None:
+        self._ledger, self._budget_s, self._replays_repeats = ledger, budget_s, replays_repeats
         self._recorder.is_on = True
 
     def stop(self) -> None:
@@ -133,7 +139,7 @@ class Scheduler:
         for result in self._unchecked:
             self._ledger.add(result)
         pending, self._pending, self._unchecked, self._previous = self._pending, [], [], None
-        unfinished = list(pending)
+        unfinished = sorted(pending, key=lambda replay: replay.is_repeat)
         try:
             while unfinished:
                 self._ledger.add(self._run(unfinished[0]))
@@ -144,6 +150,9 @@ class Scheduler:
             for replay in pending:
                 for child in replay.children:
                     child.close()
+            tally, self._tally = self._tally, _new_tally()
+            if tally.writing_requests:
+                self._ledger.add(tally)
         if pending:
             self._warm_up()
 
@@ -177,6 +186,8 @@ class Scheduler:
         if request.delivery is None or self._recorder.current is None:
             self._unflushed.end_request()
         early_child = self._early_children.pop(request, None)
+        has_cached = _drop_cache_writes(request)
+        self._tally.writing_requests += bool(request.writes)
         if request.writes and request.status == 500:
             request.problem = request.problem or "it failed in the test"
         if request.writes and not request.copies:  # SQLite discards a timeout or Ctrl-C that arrives in its callback
@@ -201,25 +212,46 @@ class Scheduler:
         is_write_likely = not request.has_safe_method and not request.is_refused
         if request.problem and (request.writes or is_write_likely):
             self._note_unchecked(request, request.problem)
+        elif not request.writes and has_cached:
+            self._note_unchecked(request, ONLY_CACHE)
         elif not request.writes and is_write_likely:
             self._note_unchecked(request, "no write was seen")
 
     def _plan_single(self, request: Request) -> _Pending | None:
         # After a refused request, keep the early forks for one that the application accepts.
-        if request.mutations:  # the next one at this path may be another endpoint
+        if request.mutations or self._replays_repeats:  # the next one at this path may be replayed too
             self._early_forks_left[request.shape] = MAX_EARLY_FORKS
         elif not request.is_refused:
             self._early_forks_left[request.shape] = 0
         claim = request.endpoint_key, request.kind
         if not self._ledger.claim(*claim):
-            return None
+            return self._plan_repeat(request, claim)
         if self._spent_share >= 1:
             self._note_unchecked(request, BUDGET_SPENT)
             return None
         if self._ledger.count_claims(request.endpoint_key) > MAX_KINDS:
-            self._note_unchecked(request, f"only its first {MAX_KINDS} kinds of request are replayed")
-            return None
+            if not self._replays_repeats:
+                self._note_unchecked(request, f"only its first {MAX_KINDS} kinds of request are replayed")
+            return self._plan_repeat(request, claim)
         return self._add_pending([request], claim)
+
+    def _plan_repeat(self, request: Request, claim: tuple[str, str]) -> _Pending | None:
+        if not self._replays_repeats:
+            self._tally.repeats += 1
+            return None
+        if self._spent_share >= PAIRS_SHARE:
+            self._note_unchecked(request, BUDGET_SPENT, is_repeat=True)
+            return None
+        repeats = [replay for replay in self._pending if replay.is_repeat]
+        if len(repeats) >= MAX_REPEATS:  # a test that fills a room ends with the last place
+            oldest = repeats[0]
+            self._pending.remove(oldest)
+            for child in oldest.children:
+                child.close()
+            self._note_unchecked(oldest.requests[0], f"only a test's last {MAX_REPEATS} are replayed", is_repeat=True)
+        replay = self._add_pending([request], claim)
+        replay.is_repeat = True
+        return replay
 
     def _plan_pair(self, request: Request) -> None:
         previous = self._previous
@@ -258,16 +290,20 @@ class Scheduler:
         self._pending.append(replay)
         return replay
 
-    def _note_unchecked(self, request: Request, reason: str) -> None:
+    def _note_unchecked(self, request: Request, reason: str, *, is_repeat: bool = False) -> None:
         if (request.kind, reason) not in self._noted:
             self._noted.add((request.kind, reason))
-            self._unchecked.append(self._result_for([request], reason=reason))
+            self._unchecked.append(self._result_for([request], reason=reason, is_repeat=is_repeat))
 
-    def _result_for(self, requests: list[Request], reason: str = "") -> Result:
+    def _result_for(self, requests: list[Request], reason: str = "", *, is_repeat: bool = False) -> Result:
         last, endpoints = requests[-1], [request.endpoint for request in requests]
         has_written = bool(requests[0].writes or last.problem)
         views = [request.view for request in requests]
         result = Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason, views=views)
+        # Version 0.13 counted a write to the cache as checked, so a suite that has no others must keep passing.
+        result.is_skipped = reason == ONLY_CACHE
+        if is_repeat:  # the replay of another request does not make up for this one
+            result.request_kind += f" in {self._test}"
         if last.delivery is not None:
             result.is_function, result.is_only_overlapped = True, not last.delivery.is_redelivered
         return result
@@ -287,20 +323,24 @@ class Scheduler:
     # -- between tests ------------------------------------------------------------------------------------------------
 
     def _run(self, replay: _Pending) -> Result:
-        result = self._result_for(replay.requests)
+        result = self._result_for(replay.requests, is_repeat=replay.is_repeat)
         refresh = refreshes.replay_key(replay.requests)
+        is_single = len(replay.requests) == 1
+        is_known_refresh = bool(refresh and self._ledger.count_claims(refresh))
         try:
-            if refresh and self._ledger.count_claims(refresh):
+            if is_known_refresh and not (is_single and self._replays_repeats):
                 result.is_repeated_refresh = True
+                self._tally.repeats += is_single
                 return result
             self._update_spent_share()
-            if self._spent_share >= 1:
+            if self._spent_share >= (PAIRS_SHARE if replay.is_repeat or is_known_refresh else 1):
                 raise NotChecked(BUDGET_SPENT)
             result.findings, result.gaps = self._run_children(replay)
+            result.is_replayed = True
             if refresh:
                 self._ledger.claim(refresh, "checked")
         except RolledBack:
-            result.has_written, result.is_rolled_back = False, True
+            result.has_written, result.is_rolled_back, result.is_replayed = False, True, True
             # Version 0.12 counted these requests as checked, so a suite that has no others must keep passing.
             result.is_skipped = result.is_refused or replay.requests[0].is_undone
             is_certain = replay.requests[0].is_undone or replay.requests[0].endings == {"ROLLBACK"}
@@ -333,6 +373,8 @@ class Scheduler:
             return early_children[0].run(job)
 
     def _allow_retry(self, replay: _Pending) -> None:
+        if replay.is_repeat:
+            return
         self._failures[replay.claim] += 1
         if len(replay.requests) == 1 and self._failures[replay.claim] < MAX_ATTEMPTS:
             self._ledger.release(*replay.claim)
@@ -351,6 +393,17 @@ class Scheduler:
         if self._budget_s is not None:
             spent_s = sum(result.cpu_s for result in self._ledger.results())
             self._spent_share = spent_s / self._budget_s
+
+
+def _new_tally() -> Result:
+    return Result("", [], has_written=False, is_note=True)
+
+
+def _drop_cache_writes(request: Request) -> bool:
+    """Return whether it had any. They count until now, so that the copy is from before `cache.add` took a lock."""
+    tables, count = caches.table_names() if request.writes else (), len(request.writes)
+    request.writes = [write for write in request.writes if write.table not in tables]
+    return len(request.writes) < count
 
 
 def _postgres_server() -> postgres.PostgresServer:

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.testing.suite_check.projects import check
 
 DATABASE = """
@@ -285,3 +287,120 @@ def test_django_task_may_repeat_a_mail_and_enqueue_in_its_transaction_but_not_lo
         checked
     )
     assert "Checked 3 of 3 functions" in checked.summary
+
+
+STAGES = """
+import functools, httpx, palm
+from database import *
+
+class Shop(palm.RegisteredServer):
+    @palm.function
+    def stage(self, order: int) -> None:
+        self.helper(order)
+
+    def helper(self, order: int) -> None:
+        self.two_payloads(order, order)
+
+    def plain(self, order: int) -> None:
+        self.two_payloads(order, order)
+
+    def two_payloads(self, order, other):
+        if claim():
+            finish()
+
+    def on_start(self):
+        count()
+
+    @functools.cache
+    def cached(self, order: int) -> int:
+        return order
+
+    @palm.rpc
+    def ship(self) -> None:
+        run("UPDATE parcel SET state = ?", httpx.get(self.carrier, trust_env=False).json().get("state").lower())
+"""
+
+STAGES_TESTS = """
+import threading
+from unittest.mock import patch
+from wsgiref.simple_server import make_server
+from shop import Shop
+
+def test_stage():
+    Shop().stage(1)
+
+def test_plain():
+    Shop().plain(1)
+
+def test_not_served():
+    shop = Shop()
+    shop.on_start(), shop.two_payloads(1, 2), shop.cached(1), shop.cached.cache_clear()
+    with patch.object(Shop, "plain", autospec=True):
+        for calls in (1, 2):
+            shop.plain(1)
+            assert shop.plain.call_count == calls
+
+def test_ship():
+    with make_server("127.0.0.1", 0, lambda _, start: start("200 OK", []) and [b'{"state": "SENT"}']) as carrier:
+        threading.Thread(target=carrier.handle_request).start()
+        shop = Shop()
+        shop.carrier = f"http://127.0.0.1:{carrier.server_port}"
+        shop.ship()
+"""
+
+
+def test_every_served_method_is_accounted_for_and_an_undecorated_one_gets_only_questions(tmp_path):
+    checked = check_all(tmp_path, shop=STAGES, test_shop=STAGES_TESTS)
+    assert titles(checked) == ["error: lost effect in shop.stage", "question: lost effect in shop.plain"], checked
+    assert "Checked 2 of 3 functions" in checked.summary
+    assert re.search(r"not checked: shop.ship: .*AttributeError.*gave an empty answer.*`sim`", checked.output), checked
+
+
+LEASES = """
+import celery
+from celery.exceptions import Reject
+from database import *
+
+queue = celery.Celery(broker="memory://")
+queue.conf.update(task_acks_late=True, task_always_eager=True, task_eager_propagates={propagates})
+
+def leased(name, when_taken, **options):
+    @queue.task(name=name, bind=True, **options)
+    def task(self):
+        finish() if claim() else when_taken(self)
+    return task
+
+def throw(error):
+    raise error
+
+@queue.task(bind=True)
+def subtask(self):
+    if not self.request.retries:
+        self.retry()
+
+TASKS = [
+    leased("automatic", lambda task: throw(KeyError()), autoretry_for=(KeyError,)),
+    leased("endless", lambda task: task.retry(exc=KeyError()), max_retries=None),
+    leased("gives_up", lambda task: task.request.retries or task.retry()),
+    leased("requeues", lambda task: throw(Reject(requeue=True))),
+    leased("rejects", lambda task: throw(Reject(requeue=False))),
+    leased("other_retries", lambda task: subtask.apply(throw=False)),
+]
+"""
+
+LEASES_TESTS = """
+import pytest, shop
+
+@pytest.mark.parametrize("task", shop.TASKS)
+def test_task(task):
+    task.delay()
+"""
+
+
+@pytest.mark.parametrize("propagates", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_celery_task_has_lost_nothing_if_a_worker_would_run_it_again(tmp_path, propagates):
+    checked = check_all(tmp_path, shop=LEASES.format(propagates=propagates), test_shop=LEASES_TESTS)
+    assert titles(checked) == [
+        *(f"error: lost effect in {name}" for name in ("other_retries", "rejects")),
+        *(f"question: lost effect in {name}" for name in ("automatic", "endless", "gives_up", "requeues")),
+    ], checked

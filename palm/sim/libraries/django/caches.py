@@ -1,11 +1,13 @@
-"""Gives each simulated server process its own contents of Django's in-memory caches, which start empty."""
+"""Django's caches: each simulated server process has its own in-memory ones, and those in tables are not data."""
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from functools import partial
 from typing import Any
 
+from palm.sim.libraries.wrappers import loaded_class
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patching.patches import Patches
 
@@ -36,3 +38,16 @@ def separate_caches(backend: type, patches: Patches) -> None:
     for name in ("_cache", "_expire_info"):
         if name not in vars(backend):
             patches.set(backend, name, property(partial(own_table, name), partial(remember, name)))
+
+
+def table_names() -> set[str]:
+    """Return the tables that `CACHES` names, in lower case. The `LOCATION` of another backend is not a table."""
+    base = loaded_class("django.core.cache.backends.db", "DatabaseCache")
+    if base is None or not sys.modules["django.conf"].settings.configured:
+        return set()
+    tables = set()
+    for options in sys.modules["django.conf"].settings.CACHES.values():
+        module, _, name = options.get("BACKEND", "").rpartition(".")
+        if issubclass(loaded_class(module, name) or object, base):
+            tables.add(options.get("LOCATION", "").lower())
+    return tables

@@ -16,6 +16,7 @@ from palm.errors import HarnessError
 from palm.sim.libraries.sqlalchemy.unflushed import RowEdit
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.sql import rewrite
+from palm.testing.findings.facts import parse_postgres_row
 from palm.testing.findings.inspector import Inspector
 from palm.testing.suite_check.databases import postgres_catalog
 from palm.testing.suite_check.databases.edits import postgres_literal, postgres_statements
@@ -158,13 +159,13 @@ class PostgresCopy:
         self._query(f"SELECT setval(seqrelid, least({skipped}, seqmax)) FROM pg_sequence")
 
     def rows(self) -> Iterator[Row]:
-        return (json.loads(row) for rows in self._rows.values() for row in rows)
+        return (parse_postgres_row(row) for rows in self._rows.values() for row in rows)
 
     def changes(self) -> dict[str, RowChanges]:
         changes = {}
         for name, rows in self._read().items():
             differences = subtract(rows, self._rows[name]), subtract(self._rows[name], rows)
-            added, removed = (list(map(json.loads, of)) for of in differences)
+            added, removed = (list(map(parse_postgres_row, of)) for of in differences)
             if added or removed:
                 changes[name] = RowChanges(added, removed)
         return changes

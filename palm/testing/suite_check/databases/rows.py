@@ -139,6 +139,8 @@ def _comparable(table: str, row: Row) -> Row:
         elif (table, column) == (sessions.TABLE, sessions.DATA_COLUMN):
             # Its compression would defeat the masks, and it alone shows that a login link worked twice.
             content[column] = sessions.decode(value)
+        elif value in ([], {}):  # it has no leaves, so the column would seem to be unchanged
+            content[column] = str(value)
         elif isinstance(value, bytes) or (isinstance(value, str) and value.startswith(("{", "["))):
             content[column] = parse(value) or str(value)
         else:

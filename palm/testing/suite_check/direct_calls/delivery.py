@@ -11,8 +11,10 @@ from palm.errors import Retry
 from palm.sim.libraries.django import project as django
 from palm.sim.user_code.user_files import raised_at
 
-RETURNED, RAISED, WANTS_RETRY = 200, 409, 429
+RETURNED, RETRIED, RAISED, WANTS_RETRY = 200, 202, 409, 429
 """The statuses. Nobody waits for the second copy, so one that a constraint stops has only been refused."""
+AFTER_RETRY = object()
+"""The result of an eager task that has returned only in a retry, which a worker would have run later."""
 
 
 @dataclass(eq=False, slots=True)
@@ -23,6 +25,7 @@ class Delivery:
         function: Runs the message. Every call has the same task id.
         is_redelivered: Whether the message runs again if its process dies.
         server: The server object, of which each process needs its own state.
+        may_be_helper: Whether it is a method without a decorator, which perhaps no client calls.
         first_error: The class and location of the first exception in a replay.
     """
 
@@ -32,15 +35,15 @@ class Delivery:
     kwargs: dict[str, Any]
     is_redelivered: bool
     server: object = None
+    may_be_helper: bool = False
     first_error: str = ""
 
     def __post_init__(self) -> None:
         self.args, self.kwargs = _copied(self.args), _copied(self.kwargs)
 
     def wsgi(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
-        status = RETURNED
         try:
-            self._call()
+            status = RETRIED if self._call() is AFTER_RETRY else RETURNED
         except Exception as error:  # the function's own
             status = self._status_of(error)
         if django.is_configured():
@@ -62,10 +65,9 @@ class Delivery:
         return self.function(*_copied(self.args), **_copied(self.kwargs))
 
     def _status_of(self, error: Exception) -> int:
-        self.first_error = self.first_error or f"{type(error).__name__}{raised_at(error)}"
-        # An eager Celery task uses up its retries at once.
-        wants_retry = isinstance(error, Retry) or type(error).__name__ == "MaxRetriesExceededError"
-        return WANTS_RETRY if wants_retry else RAISED
+        cause = (error.__cause__ if isinstance(error, Retry) else None) or error
+        self.first_error = self.first_error or f"{type(cause).__name__}{raised_at(cause)}"
+        return WANTS_RETRY if isinstance(error, Retry) else RAISED
 
 
 def _copied(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Records the direct and eager calls of `rpc` methods, Django tasks and Celery tasks."""
+"""Records the direct and eager calls of servers' functions, Django tasks and Celery tasks."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
-from types import MethodType
+from functools import cache, partial
+from types import FunctionType, MethodType
 from typing import Any
 
-from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.functions import default_function_names
+from palm.runtime.user_code.declarations.options import DEFAULT_OPTIONS, options_of
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import unserved
@@ -19,6 +20,7 @@ from palm.sim.libraries.django.project import is_installed
 from palm.sim.libraries.wrappers import running_inside
 from palm.sim.user_code.patching.imports import Hook
 from palm.sim.user_code.user_files import is_user_file
+from palm.testing.suite_check.direct_calls import celery_retries
 from palm.testing.suite_check.direct_calls.delivery import RETURNED, Delivery
 from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request
@@ -47,10 +49,12 @@ class FunctionHooks:
         def get_attribute(server: Any, name: str) -> Any:
             __tracebackhide__ = True
             value = super(module.RegisteredServer, server).__getattribute__(name)
-            is_rpc = type(value) is MethodType and value.__self__ is server and options_of(value).rpc
-            if not is_rpc or not self._recorder.can_record_call or not unserved.is_under_test(server):
+            is_method = type(value) is MethodType and value.__self__ is server
+            if not is_method or not self._recorder.can_record_call or not unserved.is_under_test(server):
                 return value
             if not is_user_file(sys._getframe(1).f_code.co_filename):  # PALM may be about to serve the object
+                return value
+            if not _is_decorated(value) and not _is_served_by_default(value, name):
                 return value
             return MethodType(self._recorded_once(value.__func__, partial(_of_method, value.__func__)), server)
 
@@ -91,7 +95,7 @@ class FunctionHooks:
         if self._recorder.can_record_call and CURRENT.get() is None:
             with suppress(Exception):  # the test must keep its result, even if it has passed a mock as the task
                 delivery = describe()
-        if delivery is None or self._recorder.is_inside_call(delivery.name):
+        if delivery is None or self._recorder.is_inside_call(delivery.name) or self._is_helping(delivery):
             yield
             return
         is_async = inspect.iscoroutinefunction(real)
@@ -106,10 +110,32 @@ class FunctionHooks:
             elif inspect.isgeneratorfunction(real) or inspect.isasyncgenfunction(real):
                 request.problem = f"it is a generator, {_USE_SIM}"
 
+    def _is_helping(self, delivery: Delivery) -> bool:
+        """Whether an undecorated method runs during another of its server's functions, whose check then covers it."""
+        others = (other for other in self._recorder.deliveries() if other.name != delivery.name)
+        return delivery.may_be_helper and any(other.server is delivery.server for other in others)
+
+
+def _is_decorated(method: Callable[..., Any]) -> bool:
+    return options_of(method) is not DEFAULT_OPTIONS
+
+
+def _is_served_by_default(method: MethodType, name: str) -> bool:
+    # A wrapper would hide the attributes of an `lru_cache`, and the calls of a mock with `autospec`.
+    is_plain = type(method.__func__) is FunctionType and not hasattr(method, "mock_calls")
+    kind: type = type(method.__self__)
+    return is_plain and name in _default_functions(kind)
+
+
+@cache
+def _default_functions(server_class: type) -> list[str]:
+    return default_function_names(server_class)
+
 
 def _of_method(method: Callable[..., Any], server: Any, /, *args: Any, **kwargs: Any) -> Delivery:
     name = f"{default_name(type(server).__name__)}.{method.__name__}"
-    return Delivery(name, MethodType(method, server), args, kwargs, not options_of(method).at_most_once, server)
+    is_redelivered, may_be_helper = not options_of(method).at_most_once, not _is_decorated(method)
+    return Delivery(name, MethodType(method, server), args, kwargs, is_redelivered, server, may_be_helper)
 
 
 def _of_django_task(task: Any, /, *args: Any, **kwargs: Any) -> Delivery:
@@ -124,10 +150,4 @@ def _of_celery_name(app: Any, name: str, /, *args: Any, **kwargs: Any) -> Delive
 
 def _of_celery_task(task: Any, /, *args: Any, **kwargs: Any) -> Delivery:
     options = {"task_id": task.request.id or TASK_ID, "retries": task.request.retries, "headers": task.request.headers}
-
-    def deliver(*args: Any, **kwargs: Any) -> None:
-        result = task.apply(args, kwargs, throw=False, **options)  # with its handlers and retries, as in a worker
-        if result.failed():
-            raise result.result
-
-    return Delivery(task.name, deliver, args, kwargs, bool(task.acks_late))
+    return Delivery(task.name, partial(celery_retries.deliver, task, options), args, kwargs, bool(task.acks_late))

@@ -14,7 +14,7 @@ from palm.sim.timeline.model import Execution, Step
 from palm.testing.findings.facts import Fact
 from palm.testing.findings.finding_text import describe_difference, wrapped
 from palm.testing.findings.outcomes import Difference, Masks
-from palm.testing.suite_check.direct_calls.delivery import RETURNED, WANTS_RETRY
+from palm.testing.suite_check.direct_calls.delivery import RETRIED, RETURNED, WANTS_RETRY, Delivery
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.findings import findings_of
 from palm.testing.suite_check.replay.locks.table import ROW
@@ -32,24 +32,32 @@ from palm.testing.suite_check.reruns.comparison import lost_kinds
 from palm.testing.suite_check.reruns.findings import ADVICE, LOST, REPEATED
 from palm.testing.suite_check.results import Checked, SuiteFinding
 from palm.testing.suite_check.sends.findings import EARLY_MESSAGE, SendRules
+from palm.testing.suite_check.sends.lost_tasks import advise_on_lost_task
 from palm.testing.suite_check.sends.model import GUESSED, OUTGOING, OutgoingCall, effective, lines_of
 
 _NOT_REDELIVERED = "Its message is never delivered again, so this happens only if it is sent twice."
+_MAY_BE_HELPER = "It has no decorator, so it may be only a helper. With @palm.function, this would be an error."
+_ENDINGS = {RETURNED: "returned", RETRIED: "asked for a retry", WANTS_RETRY: "asked for a retry"}
 
 
-def check_call(judge: RequestJudge, runs: Runs, call: Request, *, is_redelivered: bool) -> Checked:
+def check_call(judge: RequestJudge, runs: Runs, call: Request, delivery: Delivery) -> Checked:
     races = findings_of(
         [verdict for verdict in judge.overlap_verdicts() if verdict.difference.size], [call, call], runs
     )
     findings = [*races.values(), *SendRules(runs, [call, call], races, is_strict=True).findings()]
-    if is_redelivered:
-        kills = _check_kills(runs, call)
-        return Checked(findings + kills.findings, judge.gaps + kills.gaps)
+    kills = _check_kills(runs, call) if delivery.is_redelivered else Checked([], [])
+    findings += kills.findings
     for finding in findings:
-        if finding.kind != EARLY_MESSAGE:
-            finding.is_error, finding.rank = False, len(ERRORS)
-            finding.lines.append(_NOT_REDELIVERED)
-    return Checked(findings, judge.gaps)
+        if not delivery.is_redelivered and finding.kind != EARLY_MESSAGE:
+            _make_question(finding, _NOT_REDELIVERED)
+        elif delivery.may_be_helper and finding.is_error:
+            _make_question(finding, _MAY_BE_HELPER)
+    return Checked(findings, judge.gaps + kills.gaps)
+
+
+def _make_question(finding: SuiteFinding, reason: str) -> None:
+    finding.is_error, finding.rank = False, len(ERRORS)
+    finding.lines.append(reason)
 
 
 def _check_kills(runs: Runs, request: Request) -> Checked:
@@ -91,13 +99,14 @@ def _judge(run: ReplayRun, serial: ReplayRun, masks: Masks, runs: Runs, request:
     has_skipped = has_skipped_write(serial.timeline.executions[0], run.timeline.executions)
     lost = lost_kinds(left, [once, twice], has_skipped_write=has_skipped)
     kind = LOST if lost else REPEATED
-    is_error = bool(lost - {GUESSED}) and run.answers[1].status != WANTS_RETRY
+    is_error = bool(lost - {GUESSED}) and run.answers[1].status not in (RETRIED, WANTS_RETRY)
     redaction = Redaction([request], run.facts, runs.database.rows())
     sides = once.facts - left.facts, left.facts - once.facts
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in sides))
-    ending = {RETURNED: "returned", WANTS_RETRY: "asked for a retry"}.get(run.answers[1].status, "raised an exception")
+    ending = _ENDINGS.get(run.answers[1].status, "raised an exception")
     lines = wrapped([f"The process was killed after {_cite(run.fault_step)}. The message ran again, and {ending}."])
-    lines += ["Compared with one run:", *describe_difference(gap)[1:], *wrapped([ADVICE[kind]])]
+    advice = advise_on_lost_task(run, serial) if lost else ""
+    lines += ["Compared with one run:", *describe_difference(gap)[1:], *wrapped([advice or ADVICE[kind]])]
     redaction.apply_to(run.timeline)
     yield SuiteFinding(request.endpoint, kind, is_error, 0 if is_error else len(ERRORS), lines, all_steps(run.timeline))
 

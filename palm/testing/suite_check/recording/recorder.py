@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from palm.sim.user_code.origin import current_origin
 from palm.sim.user_code.unsupported.real_io import RealIO
+from palm.testing.suite_check.direct_calls.delivery import Delivery
 from palm.testing.suite_check.recording import refreshes
 from palm.testing.suite_check.recording.requests import Request, write_in
 from palm.testing.suite_check.results import NotChecked
@@ -88,6 +89,10 @@ class Recorder:
         if not self.is_on or self.is_copying:
             return []
         return [*filter(None, [next(iter(self._open), _STREAMING.get())]), *self._calls]
+
+    def deliveries(self) -> list[Delivery]:
+        """Return the calls of functions that are in progress, in any thread."""
+        return [call.delivery for call in list(self._calls) if call.delivery is not None]
 
     def is_inside_call(self, name: str) -> bool:
         return any(call.endpoint == name for call in _OUTER_CALLS.get())

@@ -28,6 +28,7 @@ from palm.testing.suite_check.replay.server_errors import describe_stack
 from palm.testing.suite_check.replay.statements import has_failed, is_insert, is_locked_out, tables_of
 from palm.testing.suite_check.replay.verdicts import LOST, RequestVerdict
 from palm.testing.suite_check.results import SuiteFinding
+from palm.testing.suite_check.sends.lost_tasks import advise_on_lost_task
 
 MAX_NAMED_COLUMNS = 3
 
@@ -40,6 +41,9 @@ def findings_of(
     races = [
         None if each.kind == LOST else race_behind(each.run, each.tables, runs.serial_runs[:2]) for each in verdicts
     ]
+    lost_tasks = {
+        each.run: advise_on_lost_task(each.run, runs.serial_runs[0]) for each in verdicts if each.kind == LOST
+    }
     redactions = {}
     for run in {each.run for verdict in verdicts for each in (verdict, verdict.original or verdict)}:
         redactions[run] = Redaction(requests, run.facts, runs.database.rows())
@@ -47,7 +51,8 @@ def findings_of(
     found = {}
     for verdict, race, former_id in zip(verdicts, races, former_ids(verdicts, requests), strict=True):
         if verdict.run not in found:
-            found[verdict.run] = _finding_of(verdict, race, requests, redactions[verdict.run])
+            advice = lost_tasks.get(verdict.run) or advice_for(verdict, race)
+            found[verdict.run] = _finding_of(verdict, race, advice, requests, redactions[verdict.run])
         found[verdict.run].former_ids.append(former_id)
     return found
 
@@ -59,7 +64,7 @@ def subject_of(requests: Sequence[Request]) -> str:
 
 
 def _finding_of(
-    verdict: RequestVerdict, race: Race | None, requests: Sequence[Request], redaction: Redaction
+    verdict: RequestVerdict, race: Race | None, advice: str, requests: Sequence[Request], redaction: Redaction
 ) -> SuiteFinding:
     run = verdict.run
     gap = Difference(*(Counter(map(redaction.fact, facts.elements())) for facts in verdict.difference))
@@ -76,7 +81,7 @@ def _finding_of(
         kind=verdict.kind,
         is_error=verdict.is_error,
         rank=verdict.rank,
-        lines=[*outcome, *wrapped([*_describe_cause(verdict, race), advice_for(verdict, race)])],
+        lines=[*outcome, *wrapped([*_describe_cause(verdict, race), advice])],
         steps=all_steps(run.timeline),
         insert_line=None if insert is None else (insert.file, insert.line),
         racing_lines=[(line.file, line.line) for line in racing_lines],

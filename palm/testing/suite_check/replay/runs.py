@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from palm.errors import StartFailed
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries.django import caches as django_caches
 from palm.sim.timeline.functions import error_types_of
 from palm.sim.timeline.model import MAX_STEPS, Execution, Step, Timeline
 from palm.sim.user_code.effects import SQL_KINDS, Delay, Effect, Fault, Kill, Phase
@@ -23,7 +24,7 @@ from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.testing.findings.facts import Fact
 from palm.testing.simulate import Simulation
-from palm.testing.suite_check.databases.rows import DatabaseCopy, RowChanges, facts_of
+from palm.testing.suite_check.databases.rows import DatabaseCopy, RowChanges, bare_name, facts_of
 from palm.testing.suite_check.recording.requests import Request, Write, writes_in
 from palm.testing.suite_check.replay import applications
 from palm.testing.suite_check.replay.locks.table import LOCK, Lock
@@ -191,7 +192,7 @@ class Runs:
                 await self._send(run, position)
                 if turn == 0:
                     with outside_user_code():
-                        run.first_changes = self.database.changes()
+                        run.first_changes = self._read_changes()
                         run.first_facts = facts_of(self.database.tables, run.first_changes)
 
         self.serial_runs.append(self._run(send, lambda run, step, phase: None))
@@ -366,7 +367,11 @@ class Runs:
 
     def _read_facts(self) -> list[Fact]:
         with outside_user_code():
-            return facts_of(self.database.tables, self.database.changes())
+            return facts_of(self.database.tables, self._read_changes())
+
+    def _read_changes(self) -> dict[str, RowChanges]:
+        caches = django_caches.table_names()
+        return {table: rows for table, rows in self.database.changes().items() if bare_name(table) not in caches}
 
 
 def _name_of(error: BaseException) -> str:

@@ -35,7 +35,7 @@ from palm.sim.user_code.processes.process_globals import ProcessGlobals
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.tasks import user_transaction
 from palm.testing.injection.runner import GC_THRESHOLDS
-from palm.testing.isolation.module_state import is_test_module
+from palm.testing.isolation.module_source import is_test_module
 from palm.testing.recorder import Recording
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.databases.rows import DatabaseCopy
@@ -120,7 +120,7 @@ def check(
     gc.enable()
     judge = _judge_of(runs, requests, partial(_first_refusal, sim, parent))
     if (delivery := requests[0].delivery) is not None:
-        return check_call(judge, runs, requests[0], is_redelivered=delivery.is_redelivered)
+        return check_call(judge, runs, requests[0], delivery)
     if not requests[1].writes and not any(map(writes_of, runs.serial_runs[-1].statements(0))):
         return Checked([], [])  # the second request is refused even if it comes first
     found = findings_of(list(judge.verdicts()), requests, runs)

@@ -56,6 +56,10 @@ _BOTH_ORDERS = ((0, 1), (1, 0))
 _PARTIAL_ORDERS = ((0,), (1,), ())
 _EXCLUSIVE_BEGIN = re.compile(r"(?i)BEGIN (IMMEDIATE|EXCLUSIVE)")
 _HISTORY_TABLE = re.compile(r"_versions?$|histor|audit|(^|_)logs?$|^django_session$")
+_EMPTY_ANSWER = (
+    ", after the replay's fake HTTP service gave an empty answer. Mock the reply, or serve it with `sim.http`: a test "
+    "with `sim` is checked in full"
+)
 
 Order = tuple[int, ...]
 
@@ -363,16 +367,19 @@ class RequestJudge:
 
 def _compare_with_test(request: Request, run: ReplayRun, turn: int) -> None:
     answer = run.answers[turn]
-    if answer.status != request.status and request.delivery is not None:
-        raise ReplayDiffers(f"its replay failed with {request.delivery.first_error or answer.error}")
-    if answer.status != request.status:
+    # Every HTTP service that a replay reaches is a fake. The test's mocks answer before that.
+    has_used_fake = any(step.kind == "http" for step in run.timeline.executions[turn].effects)
+    hint = _EMPTY_ANSWER if has_used_fake and request.delivery is not None else ""
+    if request.delivery is not None and answer.status >= 400:
+        raise ReplayDiffers(f"its replay failed with {request.delivery.first_error or answer.error}{hint}")
+    if request.delivery is None and answer.status != request.status:
         cause = f" ({answer.error})" if answer.error else ""
         raise ReplayDiffers(f"its replay got status {answer.status}{cause}, but the test got {request.status}")
     statements = run.statements(turn)
     # A replay may write more, because a test's transaction suppresses the work that follows a commit.
     replayed = {write for step in statements for write in writes_of(step)}
     if missing := set(request.writes) - request.tests_writes - replayed:
-        raise ReplayDiffers(f"its replay did not `{min(missing)}`, as it did in the test")
+        raise ReplayDiffers(f"its replay did not `{min(missing)}`, as it did in the test{hint}")
 
 
 def _lock_around_write(run: ReplayRun) -> Lock | None:

@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 from palm.errors import HarnessError
 from palm.sim.cluster import ServerSpec
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.libraries.django import caches as django_caches
 from palm.sim.libraries.django.project import django_outbox
 from palm.sim.timeline.functions import error_types_of
 from palm.sim.timeline.model import START, Execution, Step, Timeline
@@ -20,14 +21,16 @@ from palm.sim.user_code.patching.patches import patched
 from palm.tasks.names import task_name
 from palm.tasks.records import parse_queue
 from palm.tasks.states import state_named
-from palm.testing.findings.facts import TASK, Fact, parse
+from palm.testing.findings.facts import TASK, Fact, parse, parse_postgres_row
 from palm.testing.findings.inspector import Inspector
 from palm.testing.findings.state import data_files, read_data
 from palm.testing.injection.injector import HANG_AFTER_NS, WATCHDOG_INTERVAL_NS, Hang, Injector, Limits
 from palm.testing.injection.plan import Plan, Point
 from palm.testing.isolation.environment import restored_environment
-from palm.testing.isolation.module_state import ModuleState, is_test_module
+from palm.testing.isolation.module_source import is_test_module
+from palm.testing.isolation.module_state import ModuleState
 from palm.testing.simulate import Simulation
+from palm.testing.suite_check.databases.rows import bare_name
 from palm.testing.suite_check.reruns.calls import Calls
 from palm.testing.suite_check.reruns.changed_files import FileChanges, changes_undone, without_folders
 from palm.testing.suite_check.reruns.statements import Statement, failed_statement
@@ -204,7 +207,8 @@ class _Observer:
         try:
             with closing(Inspector(sim)) as inspector:
                 files = data_files(sorted([*sim.folder.rglob("*"), *self._changes.paths]))
-                facts = [*read_data(sim, inspector, files), *self._read_tasks(inspector), *self._read_outbox()]
+                data = read_data(sim, inspector, files, _parse_row)
+                facts = [*_without_caches(data), *self._read_tasks(inspector), *self._read_outbox()]
             facts += self._mock_calls.values()
             run.facts = without_folders(facts, [str(sim.folder), *self._changes.test_folders])
             self.problem = outside_contact(sim)
@@ -260,3 +264,13 @@ class _Observer:
         if waited_ns > HANG_AFTER_NS + 3 * self._subject.limits.run_ns:
             raise Hang("the test does not end")
         self._kernel.call_at(self._kernel.now + WATCHDOG_INTERVAL_NS, self._check_for_endless_test)
+
+
+def _parse_row(text: bytes) -> dict[str, object]:
+    row = parse_postgres_row(text)
+    return {column: parse(value) if isinstance(value, bytes) else value for column, value in row.items()}
+
+
+def _without_caches(facts: list[Fact]) -> list[Fact]:
+    caches = django_caches.table_names()
+    return [fact for fact in facts if fact.kind != "table" or bare_name(fact.place) not in caches]

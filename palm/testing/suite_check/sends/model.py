@@ -50,11 +50,17 @@ class OutgoingCall(NamedTuple):
 
 @dataclass(eq=False, frozen=True, slots=True)
 class Send:
-    """A call in a run. `outer` is the send inside which it was made, such as that of an eager task."""
+    """A call in a run.
+
+    Attributes:
+        outer: The send inside which it was made, such as that of an eager task.
+        registered_at: The line that has passed it to Django's `on_commit`, if one has.
+    """
 
     call: OutgoingCall
     step: Step
     outer: Send | None
+    registered_at: SourceLine | None
 
     @property
     def place(self) -> Hashable:

@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from palm.sim.libraries.django import commit_hooks
 from palm.sim.libraries.wrappers import holder_of, running_inside
 from palm.sim.timeline.model import Timeline
 from palm.sim.user_code.effects import effect
@@ -27,6 +28,8 @@ class SendWatcher:
     def __init__(self, timeline: Timeline) -> None:
         self.sends: list[Send] = []
         self._timeline = timeline
+        self._commit_hooks = commit_hooks.CommitHooks()
+        install_hooks({commit_hooks.MODULE: self._commit_hooks.watch})
         install_hooks({module: partial(self._patch, methods) for module, methods in SENDERS.items()})
 
     def _patch(self, methods: Mapping[str, Describe], module: Any) -> None:
@@ -56,7 +59,8 @@ class SendWatcher:
         index, outer = len(self._timeline.steps), _OPEN_SEND.get()
         with effect(OUTGOING, call.name.replace(" ", ":"), writes=False):
             if index < len(self._timeline.steps):  # an import, for example, takes no steps
-                self.sends.append(Send(call, self._timeline.steps[index], outer))
+                registered_at = self._commit_hooks.running_callbacks_line()
+                self.sends.append(Send(call, self._timeline.steps[index], outer, registered_at))
                 _OPEN_SEND.set(self.sends[-1])
             try:
                 yield
