@@ -72,7 +72,7 @@ class _Variable:
         self._value = vars(self.holder).get(self.name)
         self._caches: list[Any] = []
         self._large: list[Collection[Any]] = []
-        self._locks: list[Lock | RLock] = []
+        self._locks: list[Any] = []
         self._snapshot = Snapshot(list(self._parts()))
         self._sizes = self._measure()
         self._acquisitions = sum(lock.acquisitions for lock in self._locks)

@@ -23,7 +23,8 @@ _RETRIED_IDS = ContextVar[list[str]]("palm.testing.retried_ids")
 def deliver(task: Any, options: dict[str, Any], /, *args: Any, **kwargs: Any) -> object:
     """Run the task with its handlers and retries. Raises Retry if it has asked for one, and has not returned since."""
     import_module("celery.signals").task_retry.connect(_on_retry)
-    _RETRIED_IDS.set(retried_ids := [])
+    retried_ids: list[str] = []
+    _RETRIED_IDS.set(retried_ids)
     try:
         result = task.apply(args, kwargs, throw=False, **options)
         if result.failed():
