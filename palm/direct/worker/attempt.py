@@ -168,14 +168,18 @@ class Attempt:
             elif instance.settings.traits.kind.maps:
                 self._run_map_reduce(source, sinks[0], outputs, calls, bypass)
             else:
-                self._run_functions(source, outputs, calls, bypass)
+                self._run_functions(source, sinks, outputs, calls, bypass)
 
-    def _run_functions(self, source: SplitInput, outputs: Outputs, calls: Calls, bypass: Bypass) -> None:
+    def _run_functions(
+        self, source: SplitInput, sinks: list[SinkFiles], outputs: Outputs, calls: Calls, bypass: Bypass
+    ) -> None:
         name = self._request.functions[0]
-        flat = self._worker.flat_function(name) if self._may_bypass_scheduler() else None
+        with_models = bool(sinks) and all(sink.is_parquet_folder for sink in sinks)
+        flat = self._worker.flat_function(name, with_models=with_models) if self._may_bypass_scheduler() else None
         shortcut = None
         if flat is not None:
             outputs.flat_fields = flat.result_fields
+            outputs.flat_model = flat.result_model
             shortcut = FlatRunner(bypass, name, flat).run_block
             if flat.needs_decoding:  # longer blocks hold more results in memory, and speed up only plain rows
                 calls.block_size.max_rows = BLOCK_ROWS

@@ -16,6 +16,7 @@ from palm.direct.worker.ranges import Rows
 from palm.payloads.codecs import remove_from_union, result_hint
 from palm.payloads.flat_types import JSON_CLASSES, Fields, dataclass_fields, fill_template, flat_fields
 from palm.payloads.pydantic.codec import wants_pydantic
+from palm.payloads.pydantic.flat_models import is_model_class, model_fields
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.options import options_of
@@ -31,8 +32,12 @@ def payloads(columns):
 """
 
 
-def flat_function(function: Function, name: str) -> FlatFunction | None:
-    """Return None unless the function has a flat payload, and nothing but its codec is wrapped around it."""
+def flat_function(function: Function, name: str, *, with_models: bool = False) -> FlatFunction | None:
+    """Return None unless the function has a flat payload, and nothing but its codec is wrapped around it.
+
+    `with_models` also allows a pydantic model as the payload, and a flat one as the result. It suits only Parquet
+    folders, because other sinks take the JSON that pydantic writes.
+    """
     options = options_of(function)
     takes_payload: Any = getattr(function, "__wrapped__", None)
     method = getattr(takes_payload, "__wrapped__", None) if options.rpc else takes_payload
@@ -40,17 +45,22 @@ def flat_function(function: Function, name: str) -> FlatFunction | None:
         return None
     if options.rpc:
         payload_fields = flat_fields(parameters_of(method, name).hints)
+        takes_model = False
     else:
-        payload_fields = _record_fields(next(iter(hints_of(method, name, None)[0]), None))
-    if not payload_fields:
+        payload_hint = next(iter(hints_of(method, name, None)[0]), None)
+        payload_fields = _record_fields(payload_hint)
+        takes_model = with_models and is_model_class(payload_hint)
+    if not payload_fields and not takes_model:
         return None
-    flat = FlatFunction(name, takes_payload, method, payload_fields)
+    flat = FlatFunction(name, takes_payload, method, payload_fields, with_models=with_models)
     # With JSON on both sides, the gain would not be worth leaving the scheduler.
     return flat if flat.result_fields or not flat.needs_decoding else None
 
 
 class FlatFunction:
-    """A function whose payload is a flat dataclass, or the flat arguments of `palm.rpc`.
+    """A function whose payload is a flat dataclass, the flat arguments of `palm.rpc`, or a pydantic model.
+
+    A model has no `payload_fields`. It is always decoded from JSON, because its validators may depend on that.
 
     Attributes:
         method: Takes the decoded payload, and calls the user's method.
@@ -61,24 +71,28 @@ class FlatFunction:
         result_hint: The method's return hint.
         result_class: The class of the results that it returns or yields.
         result_fields: The fields of that class if it is flat too, and otherwise empty.
+        result_model: That class if it is a flat pydantic model, and otherwise None.
     """
 
-    def __init__(self, name: str, takes_payload: Function, method: Function, payload_fields: Fields) -> None:
+    def __init__(
+        self, name: str, takes_payload: Function, method: Function, payload_fields: Fields, *, with_models: bool
+    ) -> None:
         payload_hints, self.result_hint = hints_of(method, name, None)
         self.method = takes_payload
         self.decode = payload_decoder(method, name)
         self.result_class = remove_from_union(result_hint(self.result_hint), NoneType)
-        self.result_fields = _record_fields(self.result_class)
+        fields_of_model = model_fields(self.result_class) if with_models else {}
+        self.result_model = self.result_class if fields_of_model else None
+        self.result_fields = fields_of_model or _record_fields(self.result_class)
         self.payload_fields = payload_fields
         self._is_rpc = options_of(method).rpc
-        self.needs_decoding = self._is_rpc or any(
-            field.cls not in JSON_CLASSES or field.choices for field in payload_fields.values()
-        )
+        is_converted = any(field.cls not in JSON_CLASSES or field.choices for field in payload_fields.values())
+        self.needs_decoding = self._is_rpc or is_converted or not payload_fields
         self.is_traced = False
         self._payload_class = payload_hints[0]
         self._rpc_method = method
         # A decorator can see the order of the arguments, and which are missing.
-        self.takes_columns = not (self._is_rpc and _is_decorated(method))
+        self.takes_columns = bool(payload_fields) and not (self._is_rpc and _is_decorated(method))
         self._defaults = _parameter_defaults(method) if self._is_rpc else _field_defaults(self._payload_class)
         self._decoders = {
             name: msgspec.json.Decoder(GenericAlias(list, field.hint)).decode for name, field in payload_fields.items()
@@ -118,7 +132,7 @@ class FlatFunction:
     def columns_of(self, rows: Rows) -> list[Sequence[Any]] | None:
         """Return the values for each field of the payload, or None if each row needs to be decoded."""
         records = rows.records
-        if not isinstance(records, ColumnRows):
+        if not isinstance(records, ColumnRows) or not self.payload_fields:
             return None
         if self._is_rpc and not self.payload_fields.keys() >= set(records.names):
             return None
@@ -201,4 +215,6 @@ def _parameter_defaults(method: Function) -> dict[str, Any]:
 
 
 def _field_defaults(payload_class: Any) -> dict[str, Any]:
+    if not is_dataclass(payload_class):
+        return {}
     return {field.name: field.default for field in fields(payload_class) if field.default is not MISSING}

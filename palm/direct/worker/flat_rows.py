@@ -41,6 +41,8 @@ If the rows are held by column, `payload` is the index of a row, and the generat
 `Payload` and `Result` are both `Sale` here. The caller expects bytes, so the fields are left in `kept`, and `KEPT`
 stands for them. `keep_yielded` does the same for each result of a generator. A result that fails a check may still be
 valid, so it is encoded in the ordinary way, which also words any error.
+
+The fields of a pydantic model are read from its `__dict__`, as pydantic reads them.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ from palm.direct.worker.ranges import Rows
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.codecs import is_iterator_hint
 from palm.payloads.flat_types import Fields, compile_checks
+from palm.payloads.pydantic.flat_models import fields_encoder
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import with_codec
@@ -80,7 +83,7 @@ def generated(payload):
             if {checks}:
                 kept[0] = ({values},)
                 return KEPT
-        except AttributeError:  # a field has been deleted
+        except {missing}:  # a field has been deleted
             pass
     elif type(value) is GeneratorType and Result is not None:
         return keep_yielded(value)
@@ -101,7 +104,7 @@ def generated(generator):
                     cells += ({values},)
                     del record  # it may refer to a buffer that the generator is about to close
                     continue
-        except AttributeError:
+        except {missing}:
             pass
         # A row's results are either all kept or all encoded, so that they stay in order.
         return encode_rest(cells, record, generator)
@@ -200,21 +203,26 @@ class FlatRunner:
             "current_columns": self._columns,
             "decode": flat.decode,
             "encode": self._encode,
-            "encode_rest": partial(_encode_rest, flat.result_fields, self._encode),
+            "encode_rest": partial(_encode_rest, flat, self._encode),
             "is_cancelled": self._bypass.is_cancelled,
             "kept": self._kept,
             "max_cells": max_results * len(flat.result_fields),
         }
-        scope["keep_yielded"] = compile_checks(_GENERATOR_SOURCE, flat.result_fields, scope, max_bytes=max_bytes)
-        function = compile_checks(_CALL_SOURCE, flat.result_fields, scope, max_bytes=max_bytes, call=call)
+        read, missing = ("record.__dict__[{!r}]", "KeyError") if flat.result_model else ("record.{}", "AttributeError")
+        generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing)
+        scope["keep_yielded"] = generate(_GENERATOR_SOURCE, flat.result_fields, scope)
+        function = generate(_CALL_SOURCE, flat.result_fields, scope, call=call)
         options = options_of(instance.functions[self._name])
         begins = instance.invoker.context.begins
         return Runner(self._outcomes, self._name, options, begins=begins, ring=instance.ring, function=function)
 
 
-def encode_cells(fields: Fields, cells: list[Any]) -> list[bytes]:
-    """Return the JSON of each flat result whose fields are in `cells`."""
+def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[bytes]:
+    """Return the JSON of each flat result whose fields are in `cells`. `model` is their class if it is pydantic's."""
     columns = [cells[index :: len(fields)] for index in range(len(fields))]
+    if model is not None:  # it spells some values differently, which shows if their column is text
+        write = fields_encoder(model)
+        return [write(dict(zip(fields, row, strict=True))) for row in zip(*columns, strict=True)]
     return list(map(_write, map(_row_class(*fields), *columns)))
 
 
@@ -227,11 +235,15 @@ def _row_class(*names: str) -> Any:
 
 
 def _encode_rest(
-    fields: Fields, encode: Callable[[Any], Any], cells: list[Any], record: Any, generator: Generator[Any, None, None]
+    flat: FlatFunction,
+    encode: Callable[[Any], Any],
+    cells: list[Any],
+    record: Any,
+    generator: Generator[Any, None, None],
 ) -> Iterator[Any]:
     """Yield all encoded results of a generator that has yielded the results in `cells`, and then `record`."""
     with closing(generator):
-        yield from encode_cells(fields, cells)
+        yield from encode_cells(flat.result_fields, cells, flat.result_model)
         encoded = list(encode(iter([record])))
         del record  # it may hold a view of a buffer that the generator is about to close or resize
         yield from encoded

@@ -60,10 +60,12 @@ class Outputs:
 
     Attributes:
         flat_fields: The fields of the flat results.
+        flat_model: Their class, if it is a pydantic model.
     """
 
     def __init__(self, answer: Answer, sinks: list[SinkFiles], types: JobTypes, form: StringForm) -> None:
         self.flat_fields: Fields = {}
+        self.flat_model: type | None = None
         self._answer = answer
         self._sinks = sinks
         self._types = types
@@ -184,7 +186,7 @@ class Outputs:
         """Return the block with the results as the sinks get them."""
         rows, indexes, outcomes = block
         if rows.result_cells:
-            results = encode_cells(self.flat_fields, rows.result_cells)
+            results = encode_cells(self.flat_fields, rows.result_cells, self.flat_model)
             outcomes = results if outcomes.count(FLAT) == len(outcomes) else _with_flat(outcomes, iter(results))
         if self._is_untyped and rows.file:  # the keys of a map-reduce have no file, and no payload
             payloads: list[Any] = list(map(list(rows.records).__getitem__, indexes))

@@ -64,8 +64,8 @@ class SinkFiles:
         self._files = AttemptFiles(self.location, target.scratch)
         self._index_check = IndexCheck(self.location.url, target.format, types)
         self._is_folder = "{id}" in self.location.pattern
-        self._is_parquet_folder = self._is_folder and target.format == "parquet"
-        self._has_table_files = self._is_parquet_folder and types.returns_tables()
+        self.is_parquet_folder = self._is_folder and target.format == "parquet"
+        self._has_table_files = self.is_parquet_folder and types.returns_tables()
         self._file_bytes = FILE_BYTES
         if self._has_table_files:
             self._file_bytes *= TABLE_FILE_FACTOR
@@ -93,7 +93,7 @@ class SinkFiles:
         """Raises ResultRejected, and adds nothing, if a result does not fit."""
         if FORMATS[self.target.format].is_whole:
             self._add_whole_files(output)
-        elif self._is_parquet_folder or self.target.format == "parquet" and has_tables(output.payloads):
+        elif self.is_parquet_folder or self.target.format == "parquet" and has_tables(output.payloads):
             self._add_as_tables(output)
         elif lines := encode_lines(output, self.target.format, self.target.partition_by):  # empty tables have none
             if self.target.format == "parquet":
@@ -103,7 +103,7 @@ class SinkFiles:
 
     def add_flat(self, fields: Fields, blocks: list[Rows]) -> bool:
         """Add flat results without JSON, if they have exactly the columns of a Parquet folder. Returns whether so."""
-        if not self._is_parquet_folder:
+        if not self.is_parquet_folder:
             return False
         from palm.connectors.files.sink.flat_results import fit_flat_results  # imports pyarrow
 
@@ -123,7 +123,7 @@ class SinkFiles:
         self._pieces = []
         self._size_bytes = 0
         self._buffer = None
-        are_tables = self._is_parquet_folder or bool(pieces) and not isinstance(pieces[0], bytes)
+        are_tables = self.is_parquet_folder or bool(pieces) and not isinstance(pieces[0], bytes)
         names: dict[str, str] = {}
         if buffer is not None:
             names = self._write_partitions(buffer)
@@ -221,7 +221,7 @@ class SinkFiles:
 
     def _write_partitions(self, buffer: PartitionBuffer) -> dict[str, str]:
         """Write a file for each partition, and return its name by its partition."""
-        read = buffer.read_tables if self._is_parquet_folder else buffer.read_lines
+        read = buffer.read_tables if self.is_parquet_folder else buffer.read_lines
         files = {}
         for partition in buffer.seal():
             write = partial(self._write_records, partial(read, partition))
@@ -246,7 +246,7 @@ class SinkFiles:
         return self.write(methodcaller("writelines", pieces))
 
     def _write_records(self, read_pieces: Callable[[], Iterable[Any]], file: BinaryIO) -> None:
-        if self._is_parquet_folder:
+        if self.is_parquet_folder:
             from palm.connectors.files.formats.parquet_writer import write_tables  # imports pyarrow
             from palm.connectors.files.formats.table_schema import written_schema
 

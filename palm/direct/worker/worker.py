@@ -77,12 +77,12 @@ class Worker:
         """Whether this is a real process that records the start of each message."""
         return self._tracing is None and self.instance.invoker.context.begins is not None
 
-    def flat_function(self, name: str) -> FlatFunction | None:
+    def flat_function(self, name: str, *, with_models: bool = False) -> FlatFunction | None:
         """Return the function or hook of this name, if its payload is flat."""
         if self._tracing is None:
-            return flat_function(self.instance.invoker.outcomes.function(name), name)
+            return flat_function(self.instance.invoker.outcomes.function(name), name, with_models=with_models)
         originals, wrap = self._tracing
-        flat = flat_function(originals[name], name)
+        flat = flat_function(originals[name], name, with_models=with_models)
         if flat is not None:
             flat.wrap_method(wrap)  # so that the simulator sees these calls too, and can inject faults
         return flat

@@ -48,7 +48,7 @@ class Traits:
 
 def traits_of(schema: Mapping[str, Any]) -> Traits:
     """Return the traits of a pydantic core schema."""
-    parts = list(_parts(schema, ""))
+    parts = list(schema_parts(schema, ""))
     kinds = frozenset(part["type"] for part, _ in parts)
     options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
     shared = {part["ref"]: part for part, _ in parts if "ref" in part}
@@ -84,20 +84,22 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
     )
 
 
-def _parts(schema: Any, name: str) -> Iterator[tuple[Mapping[str, Any], str]]:
+def schema_parts(schema: Any, name: str) -> Iterator[tuple[Mapping[str, Any], str]]:
     """Yield each part of a core schema, with the name of the field that it belongs to."""
     if isinstance(schema, list | tuple):
         for item in schema:
-            yield from _parts(item, name)
+            yield from schema_parts(item, name)
     elif isinstance(schema, Mapping) and isinstance(schema.get("type"), str):
         name = schema.get("name", name)
         yield schema, name
         for key, item in schema.items():
             if key == "fields" and isinstance(item, dict):
                 for field_name, field in item.items():
-                    yield from _parts(field, field_name)
+                    yield from schema_parts(field, field_name)
             elif key not in _NOT_SCHEMAS:
-                yield from _parts(list(item.values()) if key == "choices" and isinstance(item, dict) else item, name)
+                yield from schema_parts(
+                    list(item.values()) if key == "choices" and isinstance(item, dict) else item, name
+                )
 
 
 def _is_ambiguous(part: Mapping[str, Any]) -> bool:

@@ -1,0 +1,60 @@
+"""Recognizes the pydantic models whose JSON has just their flat fields (see `palm.payloads.flat_types`).
+
+Only the features that are listed here are known to leave the JSON alone, so a model with a feature of a later pydantic
+is not flat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any
+
+from palm.payloads.flat_types import Fields, flat_fields
+from palm.payloads.pydantic.traits import schema_parts
+
+_PLAIN_SETTINGS = {
+    *("title", "frozen", "strict", "extra", "from_attributes", "protected_namespaces", "arbitrary_types_allowed"),
+    *("validate_assignment", "validate_default", "populate_by_name", "validate_by_name", "validate_by_alias"),
+    *("str_strip_whitespace", "str_to_lower", "str_to_upper", "str_min_length", "str_max_length"),
+}
+_PLAIN_KINDS = {
+    *("model", "model-fields", "model-field", "default", "nullable", "definitions", "definition-ref"),
+    *("function-before", "function-after", "function-wrap"),  # validators, which do not run for a finished model
+    *("bool", "int", "float", "str", "date", "datetime", "time", "timedelta", "decimal", "uuid"),
+    *("enum", "literal", "list"),
+}
+
+
+def is_model_class(hint: Any) -> bool:
+    return isinstance(hint, type) and hasattr(hint, "__pydantic_root_model__")
+
+
+def model_fields(hint: Any) -> Fields:
+    """Return the fields of a flat model, and none for any other hint."""
+    if not is_model_class(hint) or hint.__pydantic_root_model__ or not hint.__pydantic_complete__:
+        return {}
+    if not _PLAIN_SETTINGS.issuperset(hint.model_config) or hint.model_config.get("extra") == "allow":
+        return {}
+    if not all(_is_plain(part) for part, _ in schema_parts(hint.__pydantic_core_schema__, "")):
+        return {}
+    return flat_fields(_hints_of(hint))
+
+
+@lru_cache(maxsize=256)
+def fields_encoder(model: Any) -> Callable[[dict[str, Any]], bytes]:
+    """Return a function that writes a dict of a flat model's fields as pydantic writes the model, without user code."""
+    from pydantic import TypeAdapter
+    from typing_extensions import TypedDict
+
+    row = TypedDict("row", _hints_of(model))  # type: ignore[misc]  # made at run time
+    return TypeAdapter(row).serializer.to_json
+
+
+def _hints_of(model: Any) -> dict[str, Any]:
+    return {name: info.annotation for name, info in model.model_fields.items()}
+
+
+def _is_plain(part: Mapping[str, Any]) -> bool:
+    """Whether a part of a core schema has no serializer, alias or exclusion. A computed field has its own kind."""
+    return part["type"] in _PLAIN_KINDS and not any(part[key] for key in part if key.startswith("serialization"))
