@@ -19,13 +19,14 @@ SUBJECTS = {
     "map_reduce": ("word_count", "word_count_keys"),
     "keyed_streams": ("keyed_totals", "keyed_million", "sessions"),
     "files": (
-        *("everyday", "csv_job", "file_memory", "file_convert", "file_totals"),
+        *("everyday", "model_rows", "csv_job", "file_memory", "file_convert", "file_totals"),
         *("direct_one_file", "direct_keys", "direct_scale", "direct_slow", "file_night"),
         *("file_partitions", "partition_memory", "float_lists"),
     ),
     "tables": ("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames"),
     "buckets": ("direct_reads", "bucket_jobs", "bucket_tables", "bucket_memory"),
     "tasks": ("distant_tasks", "postgres_tasks"),
+    "starts": ("startup", "reloading"),
     "models": ("serving", "serving_minilm"),
     "scheduling": (
         *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),

@@ -30,9 +30,10 @@ LINE_S = 180.0
 
 
 class Fleet:
-    """A group of processes that are stopped at the end of a `with` block."""
+    """A group of processes that are stopped at the end of a `with` block. They start in `folder`."""
 
-    def __init__(self) -> None:
+    def __init__(self, folder: Path = REPOSITORY) -> None:
+        self._folder = folder
         self._processes: list[subprocess.Popen[str]] = []
 
     def __enter__(self) -> Self:
@@ -60,7 +61,7 @@ class Fleet:
     def program(self, *command: str, **environment: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             command,
-            cwd=REPOSITORY,
+            cwd=self._folder,
             env=_environment() | environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -1,0 +1,1 @@
+"""The start of a script and of a worker, and reloading."""
