@@ -29,6 +29,11 @@ MAX_LINES = 200
 INTERVAL_S = 10.0
 """A process logs `MAX_LINES` failures in this time. An expired backlog could otherwise flood the log collector."""
 
+MAX_LOGGING_S = 1.0
+"""How much of an interval the log handlers may take. One that sends mail or requests holds up the dispatcher, whose
+running tasks are taken over if it misses its heartbeats.
+"""
+
 MAX_SUMMARIZED_FUNCTIONS = 5
 
 
@@ -60,6 +65,7 @@ class TaskLog:
         self._is_simulated = is_simulated
         self._interval_ends_at = -inf
         self._line_count = 0
+        self._logging_s = 0.0
         self._omitted: deque[str] = deque()
         """The function of each failure that the next summary counts."""
 
@@ -77,6 +83,7 @@ class TaskLog:
             if isinstance(error, ApplicationError | JobCancelled):
                 continue
             if self._take_line():
+                began = time.monotonic()
                 self.logger.warning(
                     "task %r (%s) failed after %s: %s; see `%s`",
                     failure.id,
@@ -86,6 +93,7 @@ class TaskLog:
                     _show_command(failure),
                     extra={"palm_task": failure.id},
                 )
+                self._logging_s += time.monotonic() - began
             else:
                 self._omit(failure)
 
@@ -101,9 +109,11 @@ class TaskLog:
                 counts[self._omitted.popleft()] += 1
         if counts:
             self.logger.warning(
-                "%d more tasks failed, beyond the limit of %d lines in %g s (%s); see `palm tasks errors`",
+                "%d more tasks failed, beyond the limit of %d lines or %g s of logging in %g s (%s); "
+                "see `palm tasks errors`",
                 counts.total(),
                 MAX_LINES,
+                MAX_LOGGING_S,
                 INTERVAL_S,
                 ", ".join(f"{count} of {name}" for name, count in counts.most_common(MAX_SUMMARIZED_FUNCTIONS)),
             )
@@ -111,9 +121,9 @@ class TaskLog:
     def _take_line(self) -> bool:
         if time.monotonic() >= self._interval_ends_at:
             self.summarize()
-            self._interval_ends_at, self._line_count = time.monotonic() + INTERVAL_S, 0
+            self._interval_ends_at, self._line_count, self._logging_s = time.monotonic() + INTERVAL_S, 0, 0.0
         self._line_count += 1
-        return self._line_count <= MAX_LINES
+        return self._line_count <= MAX_LINES and self._logging_s < MAX_LOGGING_S
 
     def _omit(self, failure: TaskFailure) -> None:
         is_first = not self._omitted

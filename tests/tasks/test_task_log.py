@@ -8,6 +8,7 @@ import re
 import shlex
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -71,6 +72,21 @@ def test_failures_beyond_the_rate_are_counted_in_a_summary(sim: Simulation, capl
     summary, later = lines(caplog)[MAX_LINES:]
     assert summary.startswith("30 more tasks failed") and "(30 of doomed.succeed)" in summary
     assert later.startswith("task 'later'")
+
+
+def test_slow_log_handler_does_not_hold_up_other_tasks(sim: Simulation, caplog, monkeypatch) -> None:
+    def post_to_chat(record: logging.LogRecord) -> bool:
+        time.sleep(0.25)
+        return True
+
+    monkeypatch.setattr(logging.getLogger("palm.tasks"), "filters", [post_to_chat])
+    client = sim.client()
+    client.enqueue_many("doomed.succeed", [{}] * MAX_LINES, delay=60, expires=1)
+    sim.run(3)
+    client.enqueue("doomed.succeed", {}).result(timeout=3)
+    sim.run(2 * INTERVAL_S)
+    *logged, summary = lines(caplog)
+    assert logged and summary.startswith(f"{MAX_LINES - len(logged)} more tasks failed")
 
 
 @pytest.mark.parametrize("step", ["_apply", "_await_standbys"], ids=["rolled back", "reply lost"])
