@@ -2,7 +2,7 @@
 
 The queries read a few tasks from the front of existing indexes, so their cost does not grow with the backlog.
 In the order of due times, the oldest task can hide behind paused ones. In the order of a queue, it can hide behind
-retries. Both orders are read, and if it hides in both, the result is too low.
+retries. The queues are read only if the first order leaves doubt. If the task hides in both, the result is too low.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ def _waiting_since(tx: TaskTransaction, server: str) -> Queries[float]:
     # A delayed task stays `scheduled` after its time if there is no dispatcher, or if it has snoozed.
     is_due = f"{_OF_SERVER} AND state = ? AND due_at <= ? ORDER BY due_at"
     by_time = [_earliest(is_due, *of_server, state, tx.now) for state in ("ready", "scheduled")]
-    queues, *times = yield from together(tx.first_of_each(["queue"], ["number"], _IS_READY, *of_server), *by_time)
+    next_due = f"SELECT due_at FROM palm_tasks WHERE {is_due} LIMIT 1 OFFSET {MAX_READ_TASKS}"
+    unread, *times = yield from together(query(next_due, [*of_server, "ready", tx.now]), *by_time)
+    if all(min(times) <= due_at for (due_at,) in unread):  # no task is free to run before it is due
+        return float(min(times))
+    queues = yield from tx.first_of_each(["queue"], ["number"], _IS_READY, *of_server)
     times += yield from together(*(_earliest_in_queue(tx, server, queue) for queue, _ in queues))
     return float(min(times))
 

@@ -73,3 +73,19 @@ def test_cost_does_not_grow_with_the_backlog() -> None:
             assert oldest_waits_s(table).keys() == {"mail", "django"}
             costs.append(len(steps))
     assert 0 < costs[1] < 1.1 * costs[0]
+
+
+def test_cost_does_not_grow_with_the_number_of_queues() -> None:
+    """Each priority of each route is a queue."""
+    database, counts = MemoryDatabase(), []
+    columns = "id, server, queue, namespace, state, due_at, enqueued_at, payload_form, metadata, payload"
+    sql = f"INSERT INTO palm_tasks ({columns}) VALUES (?, 'mail', ?, 'palm', 'ready', 1, 1, '', '', '')"
+    with closing(PooledJournal(database)) as journal:
+        for route in "mail.send", "mail.forward":
+            with journal.transaction() as tx:
+                tx.executemany(sql, [(str(uuid4()), queue_for(route, priority).key) for priority in range(MANY)])
+            statements = []
+            database.raw.set_trace_callback(statements.append)
+            assert oldest_waits_s(TaskTable(journal, "palm")).keys() == {"mail"}
+            counts.append(len(statements))
+    assert 0 < counts[1] <= counts[0]
