@@ -147,7 +147,9 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A due task of server {{ $labels.server }} has been waiting for {{ $value | humanizeDuration }}.
-          description: "`palm tasks ls --state running` shows what occupies the workers, and `palm why` any other cause."
+          description: >-
+            The dashboard shows whether the server has lost instances. `palm tasks ls --state running` shows what
+            occupies the others, and `palm why` any other cause.
 
       # Without `cause` in the condition, the alert also fires if the cause keeps changing.
       - alert: PalmTaskWorkersFailing
@@ -168,4 +170,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Tasks of server {{ $labels.server }} have failed.
-          description: "`palm tasks ls --state failed` lists them."
+          description: "`palm tasks errors` shows their causes, and `palm tasks ls --state failed` lists them."

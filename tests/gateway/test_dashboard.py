@@ -320,3 +320,29 @@ def test_task_that_has_waited_for_long_is_a_problem() -> None:
     assert titles(page) == [("warning", "A task of stuck has been waiting for 10 min")]
     metrics = exposition(observation, totals, journal)
     assert 'palm_task_oldest_wait_seconds{server="stuck"} 600' in metrics
+
+
+def test_advice_for_refused_arguments_mentions_a_deploy() -> None:
+    class Shop(RegisteredServer):
+        @palm.rpc
+        def send_receipt(self, order_id: int) -> None: ...
+
+    with simulate(Shop, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b'{"order": 1}'], "a.send_receipt")
+        dashboard.start([b""], "b.fail")
+        problems = dashboard.after(2)["problems"]
+    assert {problem["title"].split()[0]: "deploy" in problem["advice"] for problem in problems} == {
+        "a.send_receipt": True,
+        "b.fail": False,
+    }
+
+
+def test_advice_for_expired_tasks_mentions_the_clock() -> None:
+    with simulate(Steps, name="a", seed=1) as sim:
+        task = sim.client().enqueue("a.quick", delay=60, expires=1)
+        sim.run(5)
+        journal = JournalView([Backlog("a", dispatchers=1, failed=1)], failed=[task.info()])
+    observation, totals = Observation([], {}), ClusterTotals()
+    totals.record(observation, 0)
+    [problem] = snapshot(observation, totals, journal=journal)["problems"]
+    assert "clock" in problem["advice"]
