@@ -352,6 +352,7 @@ class Cluster:
                 renew=self._renew,
                 traits=traits_of(server),
                 allow_files=spec.allow_files,
+                release="",
                 **spec.options,
             ),
             instrument=instrument,
