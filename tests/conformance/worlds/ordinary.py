@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, date, datetime
 from decimal import Decimal, getcontext
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 import aiosmtplib
@@ -164,6 +164,28 @@ def sqlite_by_thread_id(server):
     if threading.get_ident() not in connections:
         connections[threading.get_ident()] = sqlite3.connect(":memory:")
     return select(connections[threading.get_ident()])
+
+
+class Repository:
+    def __init__(self, owner=None):
+        self.owner, self.db = owner, sqlite3.connect(":memory:")
+
+
+@lru_cache(maxsize=8)
+def repository_for(*key):
+    return Repository()
+
+
+@runs_in("plain", "coroutine", "threaded")
+def sqlite_in_wrapper_by_thread_id(server):
+    return select(repository_for("shop", threading.get_ident()).db)
+
+
+@runs_in("plain", "coroutine", "threaded")
+def sqlite_reopened_for_another_thread(server):
+    if not hasattr(server, "repository") or server.repository.owner is not threading.current_thread():
+        server.repository = Repository(threading.current_thread())
+    return select(server.repository.db)
 
 
 @runs_in("plain", "coroutine", "threaded")

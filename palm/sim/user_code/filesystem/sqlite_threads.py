@@ -11,9 +11,9 @@ import sqlite3
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import wraps
-from types import FunctionType, ModuleType
+from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.user_code.concurrency.thread_locals import values_of_current_thread
@@ -23,6 +23,11 @@ from palm.sim.user_code.processes.process_state import LOOP_THREAD_ID, MAIN_THRE
 
 MAX_SEARCHED_OBJECTS = 10_000
 """Enough to get from an ORM's thread-local session to its connection."""
+
+MAX_OWNER_DEPTH = 4
+"""Enough to get from a connection to the table of its wrappers. Each step scans the heap."""
+
+_CODE = type | ModuleType | FunctionType | FrameType | CoroutineType | GeneratorType | AsyncGeneratorType
 
 _CONNECTION_METHODS = (
     "backup", "blobopen", "close", "commit", "create_aggregate", "create_collation", "create_function",
@@ -71,29 +76,53 @@ def check_thread(connection: Any) -> None:
     user = current_server_thread()
     if user is None or user.process is not opener.process or user.id == opener.id:
         return
-    if {user.id, opener.id} == {MAIN_THREAD_ID, LOOP_THREAD_ID} and _is_kept_for_each_thread(connection):
-        connection._palm.opener = None
-        return
+    # The simulator's event loop shares the main thread's identity. So a program that keeps a connection for each thread
+    # gets one for both, while production gives it two.
+    if {user.id, opener.id} == {MAIN_THREAD_ID, LOOP_THREAD_ID} and not connection._palm.is_known_shared:
+        if _is_in_thread_local(connection) or _is_stored_with_thread(connection):
+            connection._palm.opener = None
+            return
+        connection._palm.is_known_shared = True
     raise sqlite3.ProgrammingError(
         "SQLite objects created in a thread can only be used in that same thread. "
         f"The object was created in thread id {opener.id} and this is thread id {user.id}."
     )
 
 
-def _is_kept_for_each_thread(connection: object) -> bool:
-    """Whether the connection is in a `threading.local`, or in a dict under the thread or its id.
-
-    The simulator's event loop shares those with the main thread. In production, each would open its own connection.
-    """
+def _is_in_thread_local(connection: object) -> bool:
     pending, seen = deque(values_of_current_thread()), set[int]()
     while pending and len(seen) < MAX_SEARCHED_OBJECTS:
         value = pending.popleft()
         if value is connection:
             return True
-        if id(value) not in seen and not issubclass(type(value), type | ModuleType | FunctionType):
+        if id(value) not in seen and not issubclass(type(value), _CODE):
             seen.add(id(value))
             pending += [value()] if type(value) is weakref.ref else gc.get_referents(value)
-    thread = threading.current_thread()
-    keys = thread, thread.name, thread.ident, threading.get_ident(), threading.get_native_id()
-    tables = [table for table in gc.get_referrers(connection) if issubclass(type(table), dict)]
-    return any(dict.get(table, key) is connection for table in tables for key in keys)
+    return False
+
+
+def _is_stored_with_thread(connection: object) -> bool:
+    """Whether an object that leads to the connection has the current thread or its id, as a key or an attribute."""
+    thread, ident = threading.current_thread(), threading.get_ident()
+    # These may equal an unrelated value, such as the process id, so they count only as the key that leads there.
+    keys = thread.name, thread.ident, threading.get_native_id()
+    owners = [connection]
+    for _ in range(MAX_OWNER_DEPTH):
+        owned = set(map(id, owners))
+        owners = [owner for owner in gc.get_referrers(*owners) if not issubclass(type(owner), _CODE)]
+        for owner in owners:
+            if issubclass(type(owner), dict) and any(id(dict.get(owner, key)) in owned for key in keys):
+                return True
+            if any(part is thread or (type(part) is int and part == ident) for part in _parts_of(owner)):
+                return True
+    return False
+
+
+def _parts_of(owner: Any) -> Iterator[object]:
+    """Yield the object's keys and values, including those inside a tuple or a weak reference."""
+    keys = list(dict.keys(owner)) if issubclass(type(owner), dict) else []
+    for part in (*keys, *gc.get_referents(owner)):
+        if type(part) is tuple:
+            yield from part
+        else:
+            yield part() if type(part) is weakref.ref else part
