@@ -10,19 +10,22 @@ import redis
 from palm import RegisteredServer
 
 LEASE_S = 2
-PARTS = 12
+PARTS = 40
 
 
 class Exporter(RegisteredServer):
     def on_start(self):
-        self.cache = redis.Redis.from_url(os.environ["REDIS_URL"], socket_timeout=4, retry=None)
+        self.cache = redis.Redis.from_url(os.environ["REDIS_URL"], socket_timeout=1, retry=None)
 
     def export(self, payload):
         lease = self.cache.lock("export", timeout=LEASE_S)
         while not lease.acquire(blocking=False, token=str(token := self.cache.incr("tokens"))):
             time.sleep(0.2)
+        self.cache.set("started", 1)
         self.mark("acquired")
         for _ in range(PARTS):
+            if not write_part(token):
+                return b"fenced off"
             time.sleep(0.2)
             try:
                 lease.reacquire()
@@ -30,12 +33,10 @@ class Exporter(RegisteredServer):
                 return b"lost the lease"
             except redis.TimeoutError:
                 pass  # the mistake: the lease may have expired meanwhile
-            if not write_part(token):
-                return b"fenced off"
         return b"done"
 
     def take_over(self, payload):
-        while not self.cache.exists("export"):
+        while not self.cache.exists("started"):
             time.sleep(0.1)
         return self.export(payload)
 

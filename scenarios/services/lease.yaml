@@ -21,7 +21,7 @@ load:
   - {id: first, client: edge, route: [primary.export], messages: {count: 1, payload: numbers}}
   - {id: second, client: edge, route: [standby.take_over], messages: {count: 1, payload: numbers}}
 script:
-  - {id: lose-redis, when: {event: mark, name: acquired}, do: cut, link: one <-> cache, for: 5s}
+  - {id: lose-redis, when: {event: mark, name: acquired}, do: cut, link: one <-> cache, for: 15s}
 expect:
   finally:
     - {check: custom, run: "storage.py:no_stale_write_was_stored"}

@@ -21,7 +21,7 @@ from tests.support.real_runs import COMMAND, cheap_processes
 from tests.support.tools import require
 
 LEASE = Path(__file__).parents[2] / "scenarios/services/lease.yaml"
-CUT = "do: cut, link: one <-> cache, for: 5s}"
+CUT = "do: cut, link: one <-> cache, for: 15s}"
 
 
 def lease_with(changes):
