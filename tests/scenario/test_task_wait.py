@@ -5,6 +5,7 @@ import pytest
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run import simulation
 from palm.scenario.scenario import load
+from palm.sim.journal import SimJournal
 from palm.testbed import task_wait
 from palm.testbed.run import run_real
 from tests.support.real_runs import COMMAND, cheap_processes
@@ -165,6 +166,19 @@ def test_schedule_neither_prolongs_the_wait_nor_counts_as_a_leak(tmp_path):
     result = simulate(tmp_path, "self.enqueue('shop.flaky', 0)", program=program)
     assert "flaky" in finished(result) and result.simulated_s < 50
     assert "still running" in result.notes[0] and has_no_orphans(result)
+
+
+def test_rows_read_do_not_grow_with_the_product_of_tasks_and_time(tmp_path, monkeypatch):
+    counts, peek = [], SimJournal.peek
+
+    def counting_peek(journal, sql):
+        counts.append(len(rows := peek(journal, sql)))
+        return rows
+
+    monkeypatch.setattr(SimJournal, "peek", counting_peek)
+    order = "[self.enqueue('shop.slow', 0, delay=999) for _ in range(20)]; self.enqueue('shop.flaky', 0)"
+    assert finished(simulate(tmp_path, order)) == ["flaky"]
+    assert sum(count >= 20 for count in counts) == 3  # at the start and the end of the wait, and for the note
 
 
 def test_task_that_outlasts_the_limit_is_reported(tmp_path):

@@ -91,14 +91,19 @@ class TaskWait:
         self._seen: set[int] = set()
         self._awaited: set[tuple[int, float | None]] = set()
         """Each task's number and `not_before`. A snooze changes the latter, and so ends the wait for the task."""
+        self._newest: int | None = None
+        """The newest awaited task that was active. While it still is, the other tasks need not be read."""
 
     def continues(self, now_s: float) -> bool:
         try:
+            if self._newest is not None and self._active_in(self._statuses(now_s, only=self._newest)):
+                return True
             statuses = self._statuses(now_s)
-            while not self._has_work(statuses):
+            while not (active := self._active_in(statuses)):
                 if self._rounds == ROUNDS or (self._rounds and not self._awaited):
                     return False
                 self._begin_round(statuses)
+            self._newest = max(active)
         except PalmError:  # `describe_unfinished` reports it
             return False
         return True
@@ -123,15 +128,16 @@ class TaskWait:
         self._seen.update(task.number for task in statuses)
         self._rounds += 1
 
-    def _has_work(self, statuses: Mapping[_Task, Status]) -> bool:
-        awaited = {status for task, status in statuses.items() if (task.number, task.not_before) in self._awaited}
-        return not awaited.isdisjoint(_ACTIVE)
+    def _active_in(self, statuses: Mapping[_Task, Status]) -> list[int]:
+        """Return the numbers of the awaited tasks that are running, can run or await a retry."""
+        awaited = (task for task in statuses if (task.number, task.not_before) in self._awaited)
+        return [task.number for task in awaited if statuses[task] in _ACTIVE]
 
-    def _statuses(self, now_s: float) -> dict[_Task, Status]:
+    def _statuses(self, now_s: float, only: int | None = None) -> dict[_Task, Status]:
         # A dispatcher unblocks a task a moment after its predecessor has finished. Looking before and after reading
         # the tasks covers one that is unblocked, and one whose predecessor finishes, in the meantime.
         was_settling = bool(self._query(_UNSETTLED))
-        tasks = [_Task(*row) for row in self._query(_TASKS)]
+        tasks = [_Task(*row) for row in self._query(_TASKS if only is None else f"{_TASKS} AND number = {only}")]
         if not tasks:
             return {}
         is_settling = was_settling or bool(self._query(_UNSETTLED))
