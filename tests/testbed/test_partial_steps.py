@@ -10,8 +10,8 @@ SERVERS = """
 import palm
 
 class Plain(palm.RegisteredServer):
-    def echo(self, payload):
-        return payload
+    def relay(self, payload):
+        return self.call("parent.echo", payload)
 
 class Parent(palm.RegisteredServer):
     @palm.function(process=True)
@@ -29,13 +29,16 @@ world:
     plain: {run: "servers.py:Plain", host: one}
     parent: {run: "servers.py:Parent", host: one}
 load:
-  - {id: main, client: edge, route: [plain.echo, parent.echo], messages: {count: 10, payload: words}, rate: 10/s}
+  - {id: main, client: edge, route: [plain.relay, parent.echo], messages: {count: 10, payload: words}, rate: 10/s}
 script:
   - {id: ntp, when: {event: delivered}, do: jump-clock, who: plain, by: -3s}
   - {id: fast, after: {step: ntp}, do: drift, who: plain, ppm: 1000, for: 100ms}
   - {id: whole, after: {step: ntp}, do: freeze, who: plain, for: 100ms}
   - {id: half, after: {step: ntp}, do: freeze, who: parent, for: 100ms}
+  - {id: load, after: {step: ntp}, do: busy, who: parent, by: 1ms, for: 100ms}
+  - {id: thin, after: {step: ntp}, do: throttle, link: edge <-> one, rate: 1MB/s, for: 100ms}
 expect:
+  faults: may-miss
   finally: [{check: exactly-once, job: main}]
 """
 
@@ -52,4 +55,7 @@ def test_partial_steps_keep_the_verdict_and_get_a_note(tmp_path, capsys):
         f"note    step ntp: jump-clock {clocks}",
         f"note    step fast: drift {clocks}",
         "note    step half: freeze did not affect the child processes of parent[0]",
+        "note    step load: busy did not affect the child processes of parent[0]",
+        "note    step thin: throttle limited each process separately, and not their sum",
+        "note    step thin: throttle did not affect PALM's calls from the functions of plain",
     ]
