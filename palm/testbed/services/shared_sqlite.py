@@ -53,7 +53,7 @@ def _connection_class(base: Any) -> type:
 def _locked_methods(base: type, names: Sequence[str]) -> dict[str, Callable[..., Any]]:
     def locked(method: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: Any, /, *args: Any, **options: Any) -> Any:
-            connection = self.connection if isinstance(self, sqlite3.Cursor) else self
+            connection: Any = self.connection if isinstance(self, sqlite3.Cursor) else self
             with connection._palm_lock:
                 return method(self, *args, **options)
 

@@ -27,7 +27,7 @@ MAX_SEARCHED_OBJECTS = 10_000
 MAX_OWNER_DEPTH = 4
 """Enough to get from a connection to the table of its wrappers. Each step scans the heap."""
 
-_CODE = type | ModuleType | FunctionType | FrameType | CoroutineType | GeneratorType | AsyncGeneratorType
+_CODE = type, ModuleType, FunctionType, FrameType, CoroutineType, GeneratorType, AsyncGeneratorType
 
 _CONNECTION_METHODS = (
     "backup", "blobopen", "close", "commit", "create_aggregate", "create_collation", "create_function",
@@ -106,7 +106,7 @@ def _is_stored_with_thread(connection: object) -> bool:
     thread, ident = threading.current_thread(), threading.get_ident()
     # These may equal an unrelated value, such as the process id, so they count only as the key that leads there.
     keys = thread.name, thread.ident, threading.get_native_id()
-    owners = [connection]
+    owners: list[Any] = [connection]
     for _ in range(MAX_OWNER_DEPTH):
         owned = set(map(id, owners))
         owners = [owner for owner in gc.get_referrers(*owners) if not issubclass(type(owner), _CODE)]
