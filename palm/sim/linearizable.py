@@ -1,9 +1,7 @@
 """A linearizability checker for the operations that clients performed on a key-value store.
 
-The checker uses the search algorithm of Wing and Gong (1993) with the memoization of Lowe (2017), as the Porcupine
-checker does. Keys are checked separately, because a history is linearizable if the history of each object is
-linearizable (Herlihy and Wing, 1990). The search is limited by a number of steps and not by time, which keeps its
-result deterministic.
+Keys are checked separately, because a history is linearizable if the history of each object is linearizable (Herlihy
+and Wing, 1990).
 
 If a key has a time to live, the recorded operations do not show exactly when the key expires; they give only an
 earliest and a latest possible time. To allow for an uncertain expiry time, the search tracks the set of all states that
@@ -12,11 +10,12 @@ the key may be in.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Iterable, Literal, NamedTuple
 
 from palm.core.store_data.protocol import parse_counter
+from palm.sim.order_search import find_order
 
 STEPS = 2_000_000
 
@@ -58,12 +57,15 @@ class Finding(NamedTuple):
     """The result of a linearizability check. `holds` is None if the search reached its step limit without an answer.
 
     If `holds` is not True, `key` is the store key that failed. In that case, `last` is the final operation in the
-    longest valid sequence of operations that the search found.
+    longest valid sequence of operations that the search found. The finding itself is true only if `holds` is True.
     """
 
     holds: bool | None
     key: str = ""
     last: Operation | None = None
+
+    def __bool__(self) -> bool:
+        return self.holds is True
 
 
 def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_error: int = 0) -> Finding:
@@ -80,21 +82,22 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
         clock_error: How much earlier or later than its ttl a key may expire, in the unit of the operations' times.
 
     Returns:
-        An object with the attribute `holds`. That attribute is True if the history is linearizable, False if it is not,
-        and None if the search reached its step limit. If the check did not succeed, the object's `key` names the key
-        that failed.
+        An object that is true only if the history is linearizable, so you can assert it. Its attribute `holds` is True
+        in that case, False if the history is not linearizable, and None if the search reached its step limit. If the
+        check did not succeed, its `key` names the key that failed.
     """
     by_key: dict[str, list[Operation]] = {}
     for operation in operations:
         by_key.setdefault(operation.key, []).append(operation)
-    undecided: Finding | None = None
+    apply = partial(_next_states, clock_error=clock_error)
+    undecided = []
     for key, key_operations in sorted(by_key.items()):
-        finding = _search(key, key_operations, steps, clock_error)
-        if finding.holds is False:
-            return finding
-        if finding.holds is None:
-            undecided = undecided or finding
-    return undecided or Finding(True)
+        holds, last = find_order(key_operations, frozenset([_ABSENT]), apply, steps)
+        if holds is False:
+            return Finding(False, key, last)
+        if holds is None:
+            undecided.append(Finding(None, key, last))
+    return undecided[0] if undecided else Finding(True)
 
 
 def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]:
@@ -139,9 +142,9 @@ class _State(NamedTuple):
 _ABSENT = _State()
 
 
-def _next_states(states: frozenset[_State], operation: Operation, clock_error: int) -> frozenset[_State]:
-    """Return the states that the key may be in after the operation. The set is empty if none of `states` is consistent
-    with the operation's recorded result.
+def _next_states(states: frozenset[_State], operation: Operation, clock_error: int) -> frozenset[_State] | None:
+    """Return the states that the key may be in after the operation, or None if none of `states` is consistent with the
+    operation's recorded result.
     """
     returned = inf if operation.returned is None else operation.returned
     before = [state for state in states if operation.called <= state.expires_by]
@@ -162,89 +165,4 @@ def _next_states(states: frozenset[_State], operation: Operation, clock_error: i
         else:
             ttl = operation.ttl
             after.append(_State(value, operation.called + ttl - clock_error, returned + ttl + clock_error))
-    return frozenset(after)
-
-
-@dataclass(eq=False, slots=True)
-class _Event:
-    """A node of a doubly linked list that represents either the start (call) or the end (return) of a store operation.
-
-    When the linearizability search tries an operation, the operation's two nodes are removed from the list. The nodes
-    are restored when the search backtracks.
-    """
-
-    index: int
-    match: _Event | None = None
-    """The matching return event if this event is the call of an operation, or None if this event is itself a
-    return.
-    """
-    before: _Event | None = None
-    after: _Event | None = None
-
-
-def _search(key: str, operations: list[Operation], steps: int, clock_error: int) -> Finding:
-    """Search, with backtracking, for an order of one key's operations in which each returns its recorded result."""
-    head = _link_events(operations)
-    states = frozenset([_ABSENT])
-    done = 0
-    tried: set[tuple[int, frozenset[_State]]] = set()
-    applied: list[tuple[_Event, frozenset[_State]]] = []
-    furthest: tuple[int, Operation | None] = (0, None)
-    event = head.after
-    while head.after is not None:
-        steps -= 1
-        if steps < 0:
-            return Finding(None, key, furthest[1])
-        assert event is not None, "every remaining call has its return in the list"
-        if event.match is not None:
-            new = _next_states(states, operations[event.index], clock_error)
-            visit = (done | 1 << event.index, new)
-            if new and visit not in tried:
-                tried.add(visit)
-                applied.append((event, states))
-                done, states = visit
-                if len(applied) > furthest[0]:
-                    furthest = (len(applied), operations[event.index])
-                _unlink(event)
-                event = head.after
-            else:
-                event = event.after
-        else:
-            if not applied:
-                return Finding(False, key, furthest[1])
-            return_event, states = applied.pop()
-            done &= ~(1 << return_event.index)
-            _relink(return_event)
-            event = return_event.after
-    return Finding(True)
-
-
-def _link_events(operations: list[Operation]) -> _Event:
-    """Return the head of a list of the operations' calls and returns, in the order of time."""
-    order: list[tuple[float, int, _Event]] = []
-    for index, operation in enumerate(operations):
-        call, return_event = _Event(index), _Event(index)
-        call.match = return_event
-        order.append((operation.called, 0, call))
-        order.append((inf if operation.returned is None else operation.returned, 1, return_event))
-    last = head = _Event(-1)
-    for _, _, event in sorted(order, key=lambda entry: (entry[0], entry[1], entry[2].index)):
-        last.after, event.before = event, last
-        last = event
-    return head
-
-
-def _unlink(call: _Event) -> None:
-    for event in (call, call.match):
-        assert event is not None and event.before is not None, "the event is in the list"
-        event.before.after = event.after
-        if event.after is not None:
-            event.after.before = event.before
-
-
-def _relink(call: _Event) -> None:
-    for event in (call.match, call):
-        assert event is not None and event.before is not None, "the event was in the list"
-        event.before.after = event
-        if event.after is not None:
-            event.after.before = event
+    return frozenset(after) or None

@@ -162,3 +162,21 @@ def fits(order: list[Operation]) -> bool:
         if not ok:
             return False
     return True
+
+
+@given(OPERATIONS, st.integers(0, 10))
+def test_finding_is_true_only_if_the_history_holds(operations: list[Operation], steps: int) -> None:
+    finding = linearizable(operations, steps)
+    assert bool(finding) == (finding.holds is True)
+
+
+def test_undecided_key_is_not_hidden_by_one_that_holds() -> None:
+    many = [make_operation("set", b"%d" % n, None, 0, 100) for n in range(12)]
+    other_key = many[0]._replace(key="z")
+    assert linearizable([*many, make_operation("get", b"", b"none", 101, 102), other_key], 1_000)[:2] == (None, "k")
+
+
+def test_many_writes_of_unknown_outcome_are_decided() -> None:
+    """Each is overwritten by the next, so the search need not try their subsets."""
+    lost = [make_operation("set", b"%d" % n, None, n, None) for n in range(20)]
+    assert linearizable([*lost, make_operation("get", b"", b"none", 101, 102)]).holds is False
