@@ -17,7 +17,8 @@ import re
 import shlex
 import sys
 import time
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, redirect_stderr, redirect_stdout
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterable, Iterator
@@ -215,6 +216,17 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
         if not session.config.pluginmanager.is_registered(pytest_web):
             session.config.pluginmanager.register(pytest_web)
+        from palm.testing import notes
+
+        notes.print_uncaptured = partial(_print_uncaptured, session.config)
+
+
+def _print_uncaptured(config: pytest.Config, text: str) -> None:
+    capture = config.pluginmanager.getplugin("capturemanager")
+    if capture is not None and capture.is_globally_capturing():
+        # Resuming the capture would otherwise undo the test's own redirections.
+        with redirect_stdout(sys.stdout), redirect_stderr(sys.stderr), capture.global_and_fixture_disabled():
+            print(text, file=sys.stderr, flush=True)  # noqa: T201  # pytest shows its own reports only later
 
 
 @_hook_if_supported(wrapper=True)

@@ -1,6 +1,6 @@
 """Tools for testing your servers in a simulated cluster. Most tests need only the `explore` decorator.
 
-`PalmMachine`, `check_reduction` and the data-generating strategies need Hypothesis. To get Hypothesis, install PALM
+`ModelMachine`, `PalmMachine`, `check_reduction` and the strategies need Hypothesis. To get Hypothesis, install PALM
 with its optional `testing` extra.
 """
 
@@ -20,7 +20,7 @@ from palm.testing.weak_tests import WeakTestWarning
 from palm.testing.web.server import WebServer
 
 if TYPE_CHECKING:
-    from palm.testing.machine import PalmMachine
+    from palm.testing.machine import LostAnswer, ModelMachine, PalmMachine
     from palm.testing.strategies import fault_scripts, payloads, topologies
 
 __all__ = [
@@ -29,6 +29,8 @@ __all__ = [
     "Freeze",
     "Harness",
     "Link",
+    "LostAnswer",
+    "ModelMachine",
     "Operation",
     "PalmMachine",
     "RegistryDown",
@@ -51,6 +53,8 @@ __all__ = [
 ]
 
 _HYPOTHESIS_EXPORTS = {
+    "LostAnswer": "machine",
+    "ModelMachine": "machine",
     "PalmMachine": "machine",
     "fault_scripts": "strategies",
     "payloads": "strategies",

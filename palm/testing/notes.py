@@ -7,6 +7,7 @@ and its pytest plugin attaches them to the test's report, which also reaches the
 
 from __future__ import annotations
 
+from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 
@@ -19,6 +20,10 @@ class Note(NamedTuple):
 
 _pending: dict[str, str] = {}
 """The first example of each text. `explore` repeats a test, and with it the test's notes."""
+_updated: dict[Hashable, str] = {}
+
+print_uncaptured: Callable[[str], None] | None = None
+"""Prints past pytest's capture. PALM's plugin sets it."""
 
 
 def add_note(text: str, example: str = "") -> None:
@@ -30,12 +35,25 @@ def add_note(text: str, example: str = "") -> None:
     _pending.setdefault(text, example)
 
 
+def update_note(key: Hashable, text: str) -> None:
+    """Add one line to pytest's summary, in place of the one that the running test has added with the same key."""
+    _updated[key] = text
+
+
+def print_now(text: str) -> None:
+    """Print a text that cannot wait for the end of the test."""
+    print(text, flush=True)  # noqa: T201  # pytest may not be running
+    if print_uncaptured is not None:
+        print_uncaptured(text)
+
+
 def take_notes() -> list[str]:
     """Remove and return the texts that have been added since the last call."""
     return list(take_notes_with_examples())
 
 
 def take_notes_with_examples() -> dict[str, str]:
-    notes = dict(_pending)
+    notes = _pending | dict.fromkeys(_updated.values(), "")
     _pending.clear()
+    _updated.clear()
     return notes

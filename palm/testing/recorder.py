@@ -103,6 +103,8 @@ class Recording:
         """The number of `Simulation.at` actions that have not run yet."""
         self.held_service_traffic = False
         """Whether a cut has made traffic with a service wait, which may concern a thread and not a message."""
+        self.has_faults_in_functions = False
+        """Whether a state machine has injected faults that are in neither `faults` nor `steps`."""
         self.seed = kernel.seed
         self._entries = recorder.entries
         self.timeline = timeline
@@ -278,6 +280,8 @@ def _scenario_tree(
 ) -> Tree:
     if any(spec.start_program for spec in recording.servers):
         raise ValueError("a scenario cannot run a web application")
+    if recording.has_faults_in_functions:
+        raise ValueError("a scenario cannot repeat the faults inside functions")
     if not jobs:
         raise ValueError("nothing was sent")
     if any(len(job.payloads) > MAX_PAYLOADS for job in jobs):

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Iterator, Mapping, Sequence, TypeGuard
+from typing import Any, Iterator, Mapping, NamedTuple, Sequence, TypeGuard, cast
 
 from palm.client.client import Client
 from palm.core.route import RouteText
-from palm.errors import ApplicationError, HandlerFailed
-from palm.messaging.jobs.job import Job
+from palm.errors import ApplicationError, HandlerFailed, PalmError
+from palm.messaging.jobs.job import Job, runner_of
+from palm.messaging.jobs.result_buffer import Chunk, endings_of
+from palm.sim.host import Host
 from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
+
+
+class Ending(NamedTuple):
+    """The results or the error of one message, and the time at which they reached the client."""
+
+    results: tuple[bytes, ...]
+    error: PalmError | None
+    at_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +32,8 @@ class Sent:
     results: Iterator[bytes]
     answers: dict[int, ApplicationError] = field(default_factory=dict, compare=False)
     """The application errors that `results` has skipped so far, by the index of their payload."""
+    endings: dict[int, Ending] = field(default_factory=dict, compare=False)
+    """The messages that have ended so far, by the index of their payload. It is empty if the route has a reduction."""
 
 
 def send(client: Client, route: RouteText, payloads: Sequence[Any], headers: Mapping[str, str] | None = None) -> Sent:
@@ -38,7 +50,30 @@ def send(client: Client, route: RouteText, payloads: Sequence[Any], headers: Map
             answers[outcome.sequence] = outcome
         return not isinstance(outcome, Exception)
 
-    return Sent(tuple(payloads), job, filter(is_result, client.submit(job)), answers)
+    endings = _record_endings(job)
+    return Sent(tuple(payloads), job, filter(is_result, client.submit(job)), answers, endings)
+
+
+def _record_endings(job: Job) -> dict[int, Ending]:
+    """Return a dict that fills as the job's outcomes arrive. `Results.outcomes` would tell only when they were read."""
+    runner, endings = runner_of(job), dict[int, Ending]()
+    put = runner.buffer.put
+
+    def record_and_put(chunk: Chunk, in_order: bool = True) -> bool:
+        if runner.engine is not None and not runner.reduces:
+            now = cast(Host, runner.engine.host).kernel.now
+            for sequence, ending in zip(chunk[0], endings_of(chunk, runner.route), strict=True):
+                if isinstance(ending, PalmError):
+                    endings[sequence] = Ending((), ending, now)
+                    continue
+                results = (ending,) if isinstance(ending, bytes) else ending
+                if runner.decoder is not None:
+                    results = tuple(runner.decoder.decode(sequence, result, runner.route[-1]) for result in results)
+                endings[sequence] = Ending(results, None, now)
+        return put(chunk, in_order)
+
+    runner.buffer.put = record_and_put  # type: ignore[method-assign]  # for this job only
+    return endings
 
 
 def crash(sim: Simulation, who: str) -> None:

@@ -74,8 +74,8 @@ TOPICS = {
     "property-tests": Topic(
         "Hypothesis and invariant API",
         "property-tests",
-        "PalmMachine payloads topologies fault_scripts inject_faults befall Crash Cut Freeze RegistryDown "
-        "ledger_is_exact nothing_is_open linearizable Operation check_reduction",
+        "ModelMachine LostAnswer PalmMachine payloads topologies fault_scripts inject_faults befall Crash Cut "
+        "Freeze RegistryDown ledger_is_exact nothing_is_open linearizable Operation check_reduction",
         module="palm.testing",
     ),
     "errors": Topic("Exceptions", "troubleshooting", "PalmError"),

@@ -27,11 +27,16 @@ class ModuleState:
     """Separates and resets the state of the user's modules that one test and its servers import.
 
     `test_classes` count as test code, whatever their names. Their own attributes are shared, and never reset.
-    `test_code` has the test's function and fixtures.
+    `test_code` has the test's function and fixtures. Naming one of the `opaque_classes` shares nothing that it uses.
     """
 
     def __init__(
-        self, test_module: ModuleType | None, test_classes: Sequence[type] = (), test_code: Sequence[object] = ()
+        self,
+        test_module: ModuleType | None,
+        test_classes: Sequence[type] = (),
+        test_code: Sequence[object] = (),
+        *,
+        opaque_classes: Sequence[type] = (),
     ) -> None:
         self.serves_web = calls_serve_web([*test_code, *test_classes])
         self._test_classes = test_classes
@@ -39,7 +44,9 @@ class ModuleState:
         tests = [test_module.__name__, *conftests] if test_module else conftests
         # The test of a single process may rely on a model's `save` to empty the application's cache, and rightly so.
         shares_models = self.serves_web and serves_one_plain_process(test_code, test_classes)
-        self._shared = SharedNames(tests, test_classes, self.serves_web, shares_models=shares_models)
+        self._shared = SharedNames(
+            tests, test_classes, self.serves_web, shares_models=shares_models, opaque_classes=opaque_classes
+        )
         self._watched: set[str] = set()
         self.globals = ProcessGlobals(self._sharing, serves_web=self.serves_web, shares_models=shares_models)
         self._changes = SharedChanges(self.globals) if self.serves_web else None

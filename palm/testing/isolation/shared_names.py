@@ -44,14 +44,21 @@ class Mention(NamedTuple):
 class SharedNames:
     """The variables that the modules `tests` and the `test_classes` name.
 
-    If a web test `shares_models`, Django's models count as any other class.
+    If a web test `shares_models`, Django's models count as any other class. The `opaque_classes` count as servers do.
     """
 
     def __init__(
-        self, tests: Sequence[str], test_classes: Sequence[type], serves_web: bool, *, shares_models: bool = False
+        self,
+        tests: Sequence[str],
+        test_classes: Sequence[type],
+        serves_web: bool,
+        *,
+        shares_models: bool = False,
+        opaque_classes: Sequence[type] = (),
     ) -> None:
         self._tests = tests
         self._test_classes = test_classes
+        self._opaque_classes = opaque_classes
         self._serves_web = serves_web
         self._shares_models = shares_models
         nodes = [node for module in tests if serves_web for node in statements(module)]
@@ -114,7 +121,8 @@ class SharedNames:
             for alias, source, original in imports(module):
                 if alias in (name, "*"):
                     pending.append((source, name if alias == "*" else original, mention))
-            if not _is_server(value) and not isinstance(value, ModuleType):
+            is_opaque = _is_server(value) or any(value is kind for kind in self._opaque_classes)
+            if not is_opaque and not isinstance(value, ModuleType):
                 pending += self._follow_definition(module, name, mention)
         self._unfinished = set(filter(_is_being_imported, self._mentions))
 

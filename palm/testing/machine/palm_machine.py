@@ -7,7 +7,7 @@ import sys
 import warnings
 from collections import Counter
 from contextlib import ExitStack, chdir, contextmanager
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Awaitable, Callable, ClassVar, Iterator
 
@@ -15,7 +15,6 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from palm.core.application_errors import label_of
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.core.route import RouteText, branches_after, parse_route, stage_after
 from palm.errors import ApplicationError
@@ -23,9 +22,13 @@ from palm.runtime.user_code.declarations.signatures import default_name
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
-from palm.testing import rules
+from palm.testing import notes, rules
 from palm.testing.isolation.environment import restored_environment
 from palm.testing.isolation.module_state import ModuleState
+from palm.testing.machine import expected_results
+from palm.testing.machine.seeds import SEEDS, unmutated_seeds
+from palm.testing.machine.step_faults import StepFault, StepInjector, step_faults
+from palm.testing.machine.tally import Tally, count_interrupted, first_fault_ns, plural
 from palm.testing.project.empty_directory import empty_directory_hint
 from palm.testing.simulate import Simulation
 from palm.testing.weak_tests import WeakTestWarning
@@ -55,8 +58,12 @@ MIN_FAILURES = 20
 has ended. A few may fail only because Hypothesis begins with empty payloads.
 """
 
-_INDEX = st.integers(0, 63)
-_SECONDS = st.sampled_from([0.1, 1.0, 5.0, 20.0])
+PACKAGE = "palm.testing.machine"
+INDEX = st.integers(0, 63)
+SECONDS = st.sampled_from([0.1, 1.0, 5.0, 20.0])
+LINKS = st.sampled_from(["client -> {}", "{} -> client", "{} <-> registry"])
+_MESSAGES = st.runner().flatmap(lambda machine: st.lists(machine.payload, min_size=1, max_size=10))
+_STEP_FAULTS = st.runner().flatmap(lambda machine: st.none() | step_faults(machine._palm_step_fault_kinds()))
 
 
 class PalmMachine(RuleBasedStateMachine):
@@ -70,8 +77,9 @@ class PalmMachine(RuleBasedStateMachine):
 
     To give the server a database, fake services or other servers, override `palm_setup`.
 
-    A message whose function raises is not a failure, but an `ApplicationError` is compared with `expected`. If no
-    message of any example succeeds, the test gives a `WeakTestWarning` with the exception.
+    Each result and each `ApplicationError` is compared with `expected`. Set `palm_strict` in a new test, because a
+    message that raises or has no result is otherwise only counted in pytest's summary. If no message of any example
+    succeeds, the test gives a `WeakTestWarning` with the exception.
 
     Attributes:
         server: The server class.
@@ -81,6 +89,8 @@ class PalmMachine(RuleBasedStateMachine):
         service_s: The simulated seconds that each message takes. Defaults to 0.05.
         step_s: The simulated seconds that pass after each rule. Defaults to 0.5.
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
+        palm_strict: If True, faults also land inside functions, and each instance has its own globals. A message for
+            which `expected` names a result must then have it, unless the message fails after a fault.
         palm_headers: The headers of the jobs, as a dict. To log in, define a method that returns the dict instead. It
             runs once in each example, after the servers have started, and its result replaces it.
         durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store
@@ -91,6 +101,7 @@ class PalmMachine(RuleBasedStateMachine):
     Example:
         class WordsUnderFaults(PalmMachine):
             server, route = WordServer, "words.count"
+            palm_strict = True
 
             def expected(self, payload):
                 return b"%d" % len(payload.split())
@@ -105,25 +116,27 @@ class PalmMachine(RuleBasedStateMachine):
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
+    palm_strict: ClassVar[bool] = False
     palm_headers: Any = None  # a subclass may define a dict or a method
     # `durable` is not declared, because a subclass or a mixin may use that name for a rule or for its own state.
     __outcomes: ClassVar[Counter[str]] = Counter()
     """How often each exception was raised in all the examples so far. The empty string counts the results."""
     __is_test_case = False
+    _palm_tally: ClassVar[Tally] = Tally()
 
     def __init_subclass__(cls, **rest: Any) -> None:
         super().__init_subclass__(**rest)
-        cls.TestCase.settings = SETTINGS
-        cls.__outcomes, cls.__is_test_case = Counter(), False
+        cls.TestCase.settings = getattr(sys.modules[PACKAGE], "SETTINGS", SETTINGS)  # a conftest may have replaced it
+        cls.__outcomes, cls.__is_test_case, cls._palm_tally = Counter(), False, Tally()
         cls.TestCase.setUp = lambda self: cls.__on_test_case(self)  # type: ignore[method-assign]  # it is generated
 
     @classmethod
     def __on_test_case(cls, case: Any) -> None:
         cls.__is_test_case = True
-        case.addCleanup(cls.__warn_if_all_raised)
+        case.addCleanup(cls._palm_warn_if_weak)
 
     @classmethod
-    def __warn_if_all_raised(cls) -> None:
+    def _palm_warn_if_weak(cls) -> None:
         for text, _ in [] if cls.__outcomes[""] else cls.__outcomes.most_common(1):
             warnings.warn(f"no message had a result, so none was checked: {text}", WeakTestWarning, stacklevel=2)
 
@@ -171,25 +184,19 @@ class PalmMachine(RuleBasedStateMachine):
     def judge(self, sent: list[rules.Sent], results: list[list[bytes]]) -> None:
         """Check the results after all jobs have ended. Override this method to add your own assertions.
 
-        The default implementation compares the results with the values that the `expected` method returns.
+        The default implementation compares each result with the value that `expected` returns for its payload. The
+        results of a reduction, and results that your override has edited, need only be among the expected values.
 
         Args:
             sent: One record per job, with its `payloads` and its `job`.
             results: The results of each job, in the order in which they arrived.
         """
         for job, received in zip(sent, results, strict=True):
-            expected = [self.__predict(payload) for payload in job.payloads]
-            for index, answer in job.answers.items():
-                if (prediction := expected[index]) is not None:
-                    wanted = label_of(prediction) if isinstance(prediction, ApplicationError) else repr(prediction)
-                    assert label_of(answer) == wanted, f"{job.payloads[index]!r} gave {label_of(answer)}, not {wanted}"
-                    self.__outcomes[""] += 1
-            predicted = [payload for payload in expected if payload is not None]
-            if len(predicted) == len(job.payloads):
-                surplus = Counter(received) - Counter(
-                    item for item in predicted if not isinstance(item, ApplicationError)
-                )
-                assert not surplus, f"{list(job.payloads)} gave {received}, not {predicted}"
+            predictions = [self.__predict(payload) for payload in job.payloads]
+            self.__outcomes[""] += expected_results.check_answers(job, predictions)
+            expected_results.check_results(job, predictions, received)
+            if self.palm_strict:
+                expected_results.check_nothing_is_missing(job, predictions, self.__first_fault_ns)
 
     def __predict(self, payload: Any) -> bytes | ApplicationError | None:
         try:
@@ -204,6 +211,7 @@ class PalmMachine(RuleBasedStateMachine):
         self.cuts: list[Rule] = []
         self._thawed_at = 0.0
         """The time at which the last freeze ends."""
+        self.__first_fault_ns = 0.0
         self.__is_set_up = False
         self.__login_calls = 0
         """How many functions ran for `palm_headers`. Their results do not show that the jobs get any."""
@@ -212,18 +220,18 @@ class PalmMachine(RuleBasedStateMachine):
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
-    @initialize(seed=st.integers(0, 2**32))
+    @initialize(seed=st.runner().flatmap(lambda machine: unmutated_seeds() if machine.palm_strict else SEEDS))
     def begin(self, seed: int) -> None:
         """Internal: the initial Hypothesis rule, which starts the simulated cluster."""
         is_durable = inspect.getattr_static(self, "durable", False) is True
         sim = Simulation(seed=seed, durable=is_durable)
-        if type(self).palm_setup is PalmMachine.palm_setup:
-            # Without a set-up, the test and the servers share all globals and files, as they do in `simulate`.
+        has_setup = type(self).palm_setup is not PalmMachine.palm_setup
+        if has_setup or self.palm_strict:
+            self.__start_isolated(sim, seed, has_setup=has_setup)
+        else:  # the test and the servers share all globals and files, as they do in `simulate`
             self.__start_server(sim)
             sim.__enter__()
-        else:
-            self.__start_with_setup(sim, seed)
-        self.sim = sim
+        self.sim = self.__simulation = sim
         self.client = self.sim.client()
         self.client.connect()
         self.names = [f"{self.__server_name}[{index}]" for index in range(self.instances)]
@@ -235,21 +243,31 @@ class PalmMachine(RuleBasedStateMachine):
 
     def __start_server(self, sim: Simulation) -> None:
         kind = type(self).server
-        names = [stage.server for stage in parse_route(self.route)]
+        names = self._palm_server_names()
         candidates = [name for name in names if name not in sim.cluster.instances] or names
         own_name = default_name(kind.__name__) if inspect.isclass(kind) else ""
         self.__server_name = own_name if own_name in candidates else candidates[0]
         sim.serve(kind, name=self.__server_name, instances=self.instances, service_s=self.service_s)
 
-    def __start_with_setup(self, sim: Simulation, seed: int) -> None:
+    def _palm_server_names(self) -> list[str]:
+        return [stage.server for stage in parse_route(self.route)]
+
+    @classmethod
+    def _palm_opaque_classes(cls) -> list[type]:
+        """Return the classes that the machine names without sharing the globals that they use."""
+        return []
+
+    def __start_isolated(self, sim: Simulation, seed: int, *, has_setup: bool) -> None:
         modules, project = _module_state_of(type(self)), Path.cwd()
         sim.on_server_module = modules.watch
         with ExitStack() as isolation, ExitStack() as on_error:
-            isolation.enter_context(restored_environment(seed))
-            isolation.enter_context(chdir(sim.folder))
-            isolation.enter_context(self.__explaining_failed_start(sim, project))
+            if has_setup:
+                isolation.enter_context(restored_environment(seed))
+                isolation.enter_context(chdir(sim.folder))
+                isolation.enter_context(self.__explaining_failed_start(sim, project))
             isolation.enter_context(modules.restored())
-            isolation.enter_context(files_restored())
+            if has_setup:
+                isolation.enter_context(files_restored())
             on_error.enter_context(sim)
             if inspect.iscoroutine(pending := self.palm_setup(sim)):
                 sim.complete(pending)
@@ -271,32 +289,51 @@ class PalmMachine(RuleBasedStateMachine):
                 error.add_note(hint)
             raise
 
-    @rule(messages=st.runner().flatmap(lambda machine: st.lists(machine.payload, min_size=1, max_size=10)))
+    @rule(messages=_MESSAGES)
     def send(self, messages: list[Any]) -> None:
         """Internal: the Hypothesis rule that starts a job."""
         self.sent.append(rules.send(self.client, self.route, messages, self.palm_headers))
         self._step()
 
-    @rule(index=_INDEX)
+    @precondition(lambda self: self.palm_strict)
+    @rule(messages=_MESSAGES, fault=_STEP_FAULTS)
+    def palm_send_with_fault(self, messages: list[Any], fault: StepFault | None) -> None:
+        """Internal: the Hypothesis rule that starts a job, and injects a fault into one of the next functions."""
+        if fault is not None:
+            self._palm_injector.arm(fault)
+        if type(self).send is PalmMachine.send:  # otherwise the user's own rules start the work
+            self.send(messages)
+
+    @classmethod
+    def _palm_step_fault_kinds(cls) -> set[str]:
+        """A machine that has removed or replaced the rule for a fault must not get that fault inside functions."""
+        kinds = {"kill"} if is_built_in(cls.crash) else set()
+        return kinds | {"pause", "delay"} if is_built_in(cls.freeze) else kinds
+
+    @cached_property
+    def _palm_injector(self) -> StepInjector:
+        return StepInjector(self.__simulation, self.names)
+
+    @rule(index=INDEX)
     def crash(self, index: int) -> None:
         """Internal: the Hypothesis rule that kills an instance."""
         rules.crash(self._sim, self._name(index))
         self._step()
 
-    @rule(index=_INDEX)
+    @rule(index=INDEX)
     def restart(self, index: int) -> None:
         """Internal: the Hypothesis rule that restarts an instance."""
         rules.restart(self._sim, self._name(index))
         self._step()
 
-    @rule(index=_INDEX, seconds=_SECONDS)
+    @rule(index=INDEX, seconds=SECONDS)
     def freeze(self, index: int, seconds: float) -> None:
         """Internal: the Hypothesis rule that freezes an instance."""
         rules.freeze(self._sim, self._name(index), seconds)
         self._thawed_at = max(self._thawed_at, self._sim.now + seconds)
         self._step()
 
-    @rule(index=_INDEX, link=st.sampled_from(["client -> {}", "{} -> client", "{} <-> registry"]))
+    @rule(index=INDEX, link=LINKS)
     def cut(self, index: int, link: str) -> None:
         """Internal: the Hypothesis rule that cuts a network link."""
         self.cuts.append(rules.cut(self._sim, link.format(self._name(index))))
@@ -310,7 +347,7 @@ class PalmMachine(RuleBasedStateMachine):
         self.cuts.clear()
         self._step()
 
-    @rule(seconds=_SECONDS)
+    @rule(seconds=SECONDS)
     def advance(self, seconds: float) -> None:
         """Internal: the Hypothesis rule that lets time pass."""
         rules.advance(self._sim, seconds)
@@ -326,26 +363,63 @@ class PalmMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Internal: undo all faults, wait for every message, and run the final checks."""
+        __tracebackhide__ = True
         if self.sim is None:
             return
         sim, self.sim = self.sim, None
         with ExitStack() as stack:
             stack.push(self.__isolation)
             stack.push(sim)  # after an error, the simulation skips its clean-shutdown checks
-            rules.heal(sim, self.cuts)
-            for name in self.names:
-                if not sim.instance(name).is_up:
-                    rules.restart(sim, name)
-            results = rules.drain(sim, self.sent)
-            rules.advance(sim, max(0.0, self._thawed_at - sim.now) + SETTLE_S)
-            if sim.left_open():
-                rules.advance(sim, FORGET_CRASHED_CALLER_S)
-            rules.ledger_is_exact(self.sent)
-            rules.nothing_is_open(sim, self.sent)
-            self.judge(self.sent, results)
+            self._palm_finish(sim)
+        if not self.__is_test_case and self._palm_has_seen_enough():  # as in `run_state_machine_as_test`
+            self._palm_warn_if_weak()
+
+    def _palm_finish(self, sim: Simulation) -> None:
+        self._palm_undo_faults(sim)
+        results = rules.drain(sim, self.sent)
+        if self.palm_strict:
+            self._palm_injector.cancel_pending()
+            self._palm_injector.describe_injected()
+        rules.advance(sim, self._palm_seconds_until_thaw(sim) + SETTLE_S)
+        if sim.left_open():
+            rules.advance(sim, FORGET_CRASHED_CALLER_S)
+        rules.ledger_is_exact(self.sent)
+        rules.nothing_is_open(sim, self.sent)
+        self.__first_fault_ns = first_fault_ns(sim.timeline)
+        self.judge(self.sent, results)
         self.__count_outcomes(sim)
-        if not self.__is_test_case and self.__outcomes.total() >= MIN_FAILURES:  # as in `run_state_machine_as_test`
-            self.__warn_if_all_raised()
+        self.__update_summary(sim)
+
+    def _palm_undo_faults(self, sim: Simulation) -> None:
+        rules.heal(sim, self.cuts)
+        for name in self.names:
+            if not sim.instance(name).is_up:
+                rules.restart(sim, name)
+
+    def _palm_seconds_until_thaw(self, sim: Simulation) -> float:
+        injector: StepInjector | None = vars(self).get("_palm_injector")
+        injected_until_s = 0.0 if injector is None else injector.last_end_ns / NANOSECONDS
+        return max(0.0, self._thawed_at - sim.now, injected_until_s - sim.now)
+
+    def _palm_has_seen_enough(self) -> bool:
+        return self.__outcomes.total() >= MIN_FAILURES
+
+    def __update_summary(self, sim: Simulation) -> None:
+        tally = self._palm_tally
+        tally.examples += 1
+        tally.interrupted += count_interrupted(sim.timeline)
+        for job in self.sent:
+            tally.messages += len(job.payloads)
+            tally.failed += len(job.payloads) - job.job.ledger.delivered - len(job.answers)
+            tally.empty += sum(ending.error is None and not ending.results for ending in job.endings.values())
+        text = (
+            f"{type(self).__name__} sent {plural(tally.messages, 'message')} in {plural(tally.examples, 'example')}, "
+            f"of which {tally.failed:,} failed and {tally.empty:,} had no result; faults interrupted "
+            f"{plural(tally.interrupted, 'function')}"
+        )
+        if not self.palm_strict:
+            text += "; set `palm_strict = True` to check such messages, and to inject faults inside functions"
+        notes.update_note(type(self), text)
 
     def __count_outcomes(self, sim: Simulation) -> None:
         route = parse_route(self.route)
@@ -376,11 +450,14 @@ class PalmMachine(RuleBasedStateMachine):
         return self.names[index % len(self.names)]
 
 
+def is_built_in(rule_method: object) -> bool:
+    """Whether a rule is PALM's own, and has not been removed or replaced."""
+    return getattr(rule_method, "__module__", "").startswith(PACKAGE)
+
+
 @cache
 def _module_state_of(machine: type[PalmMachine]) -> ModuleState:
     """Return the state of the user's modules. All examples share it, since it remembers how the first one began."""
-    own_classes = [base for base in machine.__mro__ if base not in PalmMachine.__mro__]
-    return ModuleState(sys.modules.get(machine.__module__), own_classes)
-
-
-__all__ = ["SETTINGS", "PalmMachine"]
+    bases = [base for base in machine.__mro__ if base not in PalmMachine.__mro__]
+    own_classes = [base for base in bases if not base.__module__.startswith(PACKAGE)]
+    return ModuleState(sys.modules.get(machine.__module__), own_classes, opaque_classes=machine._palm_opaque_classes())

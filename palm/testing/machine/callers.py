@@ -1,0 +1,106 @@
+"""The clients of a `ModelMachine`. Each makes its calls one after another, and all of them record one history."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from itertools import count
+
+from palm.client.aclient import AsyncClient
+from palm.core.client.affinity import SELF_ROUTING_KINDS, order_of
+from palm.errors import ApplicationError, PalmError
+from palm.runtime.user_code.declarations.signatures import Hint
+from palm.testing.machine.history import Call
+from palm.testing.machine.step_faults import StepFault, StepInjector
+from palm.testing.simulate import Simulation
+
+TIMEOUT_S = 30.0
+"""The timeout of a call. It is longer than PALM's recovery from any one fault, and shorter than the longest delay."""
+
+
+class Callers:
+    def __init__(self, sim: Simulation, server: str, kind: str, injector: StepInjector) -> None:
+        self.history: list[Call] = []
+        self._sim = sim
+        self._server = server
+        self._chooses_instances = kind not in SELF_ROUTING_KINDS
+        self._injector = injector
+        self._positions = count(1)
+        self._latest: dict[int, asyncio.Task[None]] = {}
+        self._clients: dict[int, AsyncClient] = {}
+
+    def start(self, calls: Sequence[tuple[Call, StepFault | None]], headers: Mapping[str, str] | None) -> None:
+        """Queue the calls behind their clients' earlier ones, without waiting for them."""
+        for number in sorted({call.client for call, _ in calls}.difference(self._clients)):
+            self._clients[number] = self._sim.async_client(timeout=TIMEOUT_S)
+            self._sim.complete(self._clients[number].connect())
+
+        async def create_tasks() -> None:
+            for call, fault in calls:
+                earlier = self._latest.get(call.client)
+                self._latest[call.client] = asyncio.create_task(self._make(call, fault, headers, earlier))
+
+        self._sim.complete(create_tasks())
+
+    @property
+    def is_idle(self) -> bool:
+        return all(task.done() for task in self._latest.values())
+
+    def wait(self) -> None:
+        """Run the simulation until every call has ended."""
+
+        async def join() -> None:
+            await asyncio.gather(*self._latest.values())
+
+        self._sim.complete(join())
+
+    def disconnect(self) -> None:
+        """Close the clients. Later calls get new ones."""
+        for number in sorted(self._clients):
+            self._sim.complete(self._clients.pop(number).aclose())
+
+    async def _make(
+        self, call: Call, fault: StepFault | None, headers: Mapping[str, str] | None, earlier: asyncio.Task[None] | None
+    ) -> None:
+        if earlier is not None:
+            await earlier
+        kernel = self._sim.cluster.world.kernel
+        call.called, call.called_ns = next(self._positions), kernel.now
+        self.history.append(call)
+        trace = call.called.to_bytes(16)  # tells the injector which runs belong to this call
+        call.runs = self._injector.runs[trace, f"{self._server}.{call.function.name}"]
+        if fault is not None:
+            self._injector.arm(fault, trace)
+        route, returns = call.function.route(self._server), call.function.returns
+        if returns == Hint():
+            returns = Hint(bytes | None)  # otherwise a result of None is an error
+        try:
+            call.answer = await self._clients[call.client].call(
+                route,
+                call.payload,
+                returns=returns,
+                headers=headers,
+                trace=trace,
+                affinity=self._affinity_for(call.instance),
+            )
+        except ApplicationError as answer:
+            call.answer = answer
+        except PalmError as error:
+            call.error = error
+        call.ended_ns = kernel.now
+        if call.error is None:
+            call.returned = next(self._positions)
+
+    def _affinity_for(self, index: int) -> str | None:
+        """Return a key that prefers the instance with this index, if that is up.
+
+        The load balancer may send consecutive calls to one instance. Its choice also depends on all earlier calls, so
+        that shrinking could remove none of them.
+        """
+        instances = self._sim.cluster.instances[self._server]
+        wanted = instances[index % len(instances)].host
+        hosts = [instance.host for instance in instances if instance.host is not None and instance.is_up]
+        if not self._chooses_instances or wanted not in hosts:
+            return None
+        peers = tuple(host.transport.peer for host in hosts)
+        return next(key for key in map(str, count()) if hosts[order_of(key.encode(), peers)[0]] is wanted)

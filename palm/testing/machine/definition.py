@@ -1,0 +1,84 @@
+"""Reads the attributes of a user's `ModelMachine`, and reports a mistake in them before it can fail the server."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from hypothesis.strategies import SearchStrategy
+
+from palm.errors import BadRequest, did_you_mean
+from palm.messaging.remote import RemoteMethod, inspect_method
+from palm.payloads.codecs import encode_value, form_of_value
+from palm.runtime.user_code.declarations.signatures import default_name
+from palm.testing.machine.history import Call, describe
+from palm.testing.machine.model import check_model
+
+FAULTS = ("kill", "pause", "delay", "cut", "jump-clock", "cut-service")
+
+
+class Definition:
+    """The validated attributes of a machine. Raises `BadRequest` for a wrong one.
+
+    Attributes:
+        may_raise: The names of the exceptions' classes.
+    """
+
+    def __init__(self, machine: Any) -> None:  # the class may lack any attribute
+        self._name = machine.__name__
+        for attribute in ("server", "model"):
+            if not inspect.isclass(getattr(machine, attribute, None)):
+                raise BadRequest(f"{self._name}.{attribute} must be a class; to pass arguments, define a subclass")
+        calls = getattr(machine, "calls", None)
+        if not (
+            isinstance(calls, Mapping) and calls and all(isinstance(one, SearchStrategy) for one in calls.values())
+        ):
+            raise BadRequest(f"{self._name}.calls must map each function's name to a strategy, such as st.just({{}})")
+        self.server_name = default_name(machine.server.__name__)
+        self._functions = {name: self._find_function(machine.server, name) for name in calls}
+        check_model(machine.model, calls)
+        self._read_names("faults", machine.faults, FAULTS)
+        self.repeats = self._read_names("repeats", machine.repeats, calls)
+        classes = machine.may_raise
+        classes = [classes] if isinstance(classes, type | str) else classes
+        self.may_raise = {kind if isinstance(kind, str) else kind.__name__ for kind in classes}
+
+    def call(self, client: int, name: str, payload: object) -> Call:
+        """Return a call that has not been made yet. Raises `BadRequest` if the server would refuse its payload."""
+        call = Call(client, self._functions[name], payload, instance=client)
+        try:
+            if call.is_rpc and not isinstance(payload, Mapping):
+                raise TypeError("an rpc function needs a dict of arguments, as from st.fixed_dictionaries")
+            encoded = encode_value(payload)
+            call.function.check_payload(encoded, form_of_value(payload, encoded))
+        except (TypeError, ValueError) as error:
+            raise BadRequest(f"{self._name}.calls[{name!r}] generated {describe(payload)}, but {error}") from error
+        return call
+
+    def check_services(self, services: Collection[str]) -> None:
+        if not services:
+            raise BadRequest(f"{self._name}.faults has cut-service, but palm_setup has not declared any service")
+
+    def _find_function(self, server: type, name: str) -> RemoteMethod:
+        public = [other for other, _ in inspect.getmembers(server, callable) if not other.startswith("_")]
+        if name not in public:
+            raise BadRequest(
+                f"{self._name}.calls has {name!r}, but {server.__name__} has no such function"
+                f"{did_you_mean(str(name), public)}"
+            )
+        function = inspect_method(getattr(server, name))
+        if function.signature.streams:
+            raise BadRequest(f"{self._name}.calls has {name!r}, which streams its results, but a call has one answer")
+        return function
+
+    def _read_names(self, attribute: str, names: Collection[str], known: Collection[str]) -> set[str]:
+        if isinstance(names, str):
+            raise BadRequest(f"{self._name}.{attribute} must be a set of names, as in {{{names!r}}}")
+        for name in names:
+            if name not in known:
+                raise BadRequest(
+                    f"{self._name}.{attribute} has the unknown name {name!r}{did_you_mean(str(name), known)}; choose "
+                    f"from {', '.join(known)}"
+                )
+        return set(names)

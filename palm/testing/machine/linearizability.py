@@ -1,0 +1,121 @@
+"""Decides whether a history of calls is linearizable against a model, and finds the first answer that is not."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from palm.sim.order_search import find_order
+from palm.testing.machine.history import Call, describe
+from palm.testing.machine.model import Model
+
+STEPS = 30_000
+"""The limit of one search, which is a few seconds for a small model. Most histories need fewer than a hundred steps."""
+HINT_STEPS = 2_000
+"""The limit of a search that only adds a hint to a report. Shrinking makes hundreds of reports."""
+MAX_ALLOWED_ANSWERS = 5
+
+
+class Undecided(NamedTuple):
+    """The verdict on a history that was neither explained nor refuted. The reason follows "histories that"."""
+
+    reason: str
+
+
+TOO_LARGE = Undecided("were too large to decide")
+NEEDS_LOST_ANSWER = Undecided("the model could not decide without a lost answer")
+
+
+class Violation(NamedTuple):
+    """The first answer that no order of the calls explains.
+
+    Attributes:
+        allowed: The answers that some order would explain.
+        objections: Why the model has rejected the answer, if it judges answers.
+        repeated: The functions whose further runs would explain the whole history.
+    """
+
+    call: Call
+    allowed: list[str]
+    objections: list[str]
+    repeated: list[str]
+
+
+def judge_history(model: Model, history: Sequence[Call], repeats: Collection[str]) -> Violation | Undecided | None:
+    """Return None if the history is linearizable. Each run of a function in `repeats` may take effect."""
+    calls = _effective_calls(history, repeats)
+    holds = _holds(model, calls, STEPS)
+    model.check_determinism()
+    if holds is None:
+        return TOO_LARGE
+    if holds:
+        return None
+    if _needs_lost_answer(model, calls):
+        return NEEDS_LOST_ANSWER
+    answered = sorted((call for call in calls if call.returned is not None), key=lambda call: call.returned or 0)
+    culprit = next((call for call in answered if _holds(model, _until(call, calls), STEPS) is False), answered[-1])
+    objections = [transition.objection for (_, call), transition in model.transitions.items() if call is culprit]
+    return Violation(
+        culprit,
+        _allowed_answers(model, culprit, calls),
+        list(dict.fromkeys(filter(None, objections))),
+        _explaining_repeats(model, history, repeats),
+    )
+
+
+def _effective_calls(history: Sequence[Call], repeats: Collection[str]) -> list[Call]:
+    calls = [call for call in history if call.may_have_run]
+    return calls + [run for call in calls if call.function.name in repeats for run in call.further_runs()]
+
+
+def _holds(model: Model, calls: Sequence[Call], steps: int) -> bool | None:
+    return find_order(calls, model.start, lambda state, call: model.apply(state, call).state, steps).holds
+
+
+def _needs_lost_answer(model: Model, calls: Sequence[Call]) -> bool:
+    """Whether the search may have failed only because the model cannot work with a `LostAnswer`.
+
+    A model that accepts one in some states can, and has its own reason to reject it in the others.
+    """
+    stuck, accepting = set[Call](), set[str]()
+    for (state, call), transition in model.transitions.items():
+        if transition.needs_lost_answer:
+            if call.returned is not None or state.has_lost_answer:
+                return True
+            stuck.add(call)
+        elif call.returned is None and transition.state not in (None, state):
+            accepting.add(call.function.name)
+    return any(call in stuck and call.function.name not in accepting for call in calls)
+
+
+def _until(last: Call, calls: Sequence[Call]) -> list[Call]:
+    """Return the history as it was when `last` returned."""
+    now = last.returned or 0
+    return [call.without_answer if (call.returned or 0) > now else call for call in calls if call.called < now]
+
+
+def _allowed_answers(model: Model, culprit: Call, calls: Sequence[Call]) -> list[str]:
+    others = [call for call in _until(culprit, calls) if call is not culprit]
+    transitions = [transition for (_, call), transition in model.transitions.items() if call is culprit]
+    predictions = {describe(answer): answer for transition in transitions for answer in transition.prediction}
+    allowed: list[str] = []
+    for text, answer in predictions.items():
+        if len(allowed) < MAX_ALLOWED_ANSWERS and _holds(model, [*others, replace(culprit, answer=answer)], HINT_STEPS):
+            allowed.append(text)
+    return allowed
+
+
+def _explaining_repeats(model: Model, history: Sequence[Call], repeats: Collection[str]) -> list[str]:
+    """Return as few functions as possible that would make the history linearizable if they were in `repeats`."""
+
+    def explains(names: set[str]) -> bool:
+        return bool(names) and bool(_holds(model, _effective_calls(history, {*repeats, *names}), HINT_STEPS))
+
+    repeated = {call.function.name for call in history if len(call.runs) > 1}.difference(repeats)
+    if not explains(repeated):
+        return []
+    for name in sorted(repeated):
+        if explains(repeated - {name}):
+            repeated.remove(name)
+    return sorted(repeated)

@@ -1,0 +1,190 @@
+"""Applies calls to the user's sequential model. A mistake in the model raises `BadRequest`, which no finding does."""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections import defaultdict
+from collections.abc import Iterable
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from palm.core.application_errors import label_of
+from palm.errors import ApplicationError, BadRequest, did_you_mean
+from palm.payloads.codecs import BadPayload, describe_hint
+from palm.runtime.user_code.declarations.introspection import cached_codec
+from palm.testing.machine.history import Call, describe
+from palm.testing.machine.snapshots import LostAnswer, Snapshot
+
+
+class Transition(NamedTuple):
+    """The effect of one call on one state of the model.
+
+    Attributes:
+        state: The next state, or None if the call cannot give its answer in this state.
+        prediction: The model's own answer in a one-item tuple, if it has given one.
+        objection: Why a method with a parameter `result` has rejected the answer.
+        needs_lost_answer: Whether the model could not continue without the value of a lost answer.
+    """
+
+    state: Snapshot | None
+    prediction: tuple[Any, ...] = ()
+    objection: str = ""
+    needs_lost_answer: bool = False
+
+
+def check_model(kind: type, functions: Iterable[str]) -> None:
+    """Raise `BadRequest` unless the class can be the model of these functions."""
+    for name in functions:
+        method = getattr(kind, name, None)
+        if not callable(method):
+            public = [other for other in dir(kind) if not other.startswith("_")]
+            raise BadRequest(f"the model {kind.__name__} has no method {name!r}{did_you_mean(name, public)}")
+        if inspect.iscoroutinefunction(method):
+            raise BadRequest(f"the model's method {kind.__name__}.{name} is async, but a model is sequential: use def")
+    for name, value in inspect.getmembers(kind):
+        if not name.startswith("__") and _is_mutable(value):
+            raise BadRequest(
+                f"the model's class attribute {kind.__name__}.{name} is mutable, so all copies of the model would "
+                "share it: create it in __init__"
+            )
+
+
+def _is_mutable(value: object) -> bool:
+    try:
+        hash(value)
+    except TypeError:
+        return not isinstance(value, MappingProxyType)
+    return False
+
+
+class Model:
+    """The states of a model that the calls of one example have reached.
+
+    Attributes:
+        start: The state of a new model.
+        transitions: Every call that has been applied to a state.
+    """
+
+    def __init__(self, kind: type) -> None:
+        self._name = kind.__name__
+        try:
+            model = kind()
+        except Exception as error:  # the user's code, raised again with the cause
+            raise BadRequest(f"the model has a bug: {self._name}() raised {error!r}") from error
+        self._lost = defaultdict[Call, LostAnswer](LostAnswer)
+        self.start = self._snapshot(model)
+        self.transitions: dict[tuple[Snapshot, Call], Transition] = {}
+
+    def apply(self, state: Snapshot, call: Call) -> Transition:
+        if (state, call) not in self.transitions:
+            self.transitions[state, call] = self._run(state, call)
+        return self.transitions[state, call]
+
+    def check_determinism(self) -> None:
+        """Raise `BadRequest` if a transition is different now, as it is for a model that keeps state in a global."""
+        for (state, call), first in reversed(self.transitions.items()):
+            again = self._run(state, call)
+            if (first.state is None) != (again.state is None):
+                raise BadRequest(
+                    f"the model has a bug: {self._name}.{call} gave two different answers in the same state. Keep all "
+                    "its state in attributes of self, and do not use the time or random numbers"
+                )
+
+    def count_changed_states(self, call: Call, states: Iterable[Snapshot]) -> int:
+        return sum(self.apply(state, call).state not in (None, state) for state in states)
+
+    def _run(self, state: Snapshot, call: Call) -> Transition:
+        model = state.restore()
+        before = self._snapshot(model)  # a copy's pickle can differ from the original's
+        method = getattr(model, call.function.name)
+        payload = self._snapshot(call.payload).restore()
+        arguments, keywords = ((), dict(payload)) if call.is_rpc else ((payload,), {})
+        judges = "result" in list(inspect.signature(method).parameters)[len(arguments) :] and "result" not in keywords
+        if judges:
+            keywords["result"] = self._lost[call] if call.returned is None else self._snapshot(call.answer).restore()
+        try:
+            prediction = method(*arguments, **keywords)
+        except ApplicationError as answer:
+            prediction = answer
+        except Exception as error:  # the user's code
+            return self._explain_error(error, state, call, judges)
+        after = self._snapshot(model)
+        after = state if after == before else after
+        if judges and not isinstance(prediction, ApplicationError):
+            return self._accept_judged(prediction, state, after, call)
+        if call.returned is None:
+            return Transition(after)
+        try:
+            is_right = _is_answer_of(call, prediction)
+        except (TypeError, ValueError, BadPayload) as error:
+            if state.has_lost_answer:
+                return Transition(None, needs_lost_answer=True)
+            raise BadRequest(
+                f"the model has a bug: {self._name}.{call} returned {describe(prediction)}, but the server's function "
+                f"returns {describe_hint(call.function.returns.type or bytes)}: {error}"
+            ) from error
+        return Transition(after if is_right else None, (prediction,))
+
+    def _explain_error(self, error: Exception, state: Snapshot, call: Call, judges: bool) -> Transition:
+        line = traceback.extract_tb(error.__traceback__)[-1].line
+        is_models_own = error.__traceback__ is not None and error.__traceback__.tb_next is not None
+        if judges and is_models_own:
+            if call.returned is None:
+                return Transition(None, needs_lost_answer=True)
+            # A method that compares results, as in `result > self.last`, fails in other ways for an exception.
+            if isinstance(error, AssertionError) or isinstance(call.answer, ApplicationError):
+                return Transition(None, objection=f"`{line}` fails")
+        if state.has_lost_answer:
+            return Transition(None, needs_lost_answer=True)
+        raise BadRequest(
+            f"the model has a bug: {self._name}.{call} raised {error!r}. A model gets the calls in many orders. It may "
+            "raise only an ApplicationError, or fail an assertion if it has a parameter `result` after the payload"
+        ) from error
+
+    def _accept_judged(self, returned: object, before: Snapshot, after: Snapshot, call: Call) -> Transition:
+        if isinstance(returned, bool) and call.returned is not None and returned is not call.answer:
+            raise BadRequest(
+                f"the model has a bug: {self._name}.{call} returned {returned}, but a method with a parameter `result` "
+                "judges it with assert"
+            )
+        # Otherwise `assert result not in self.seen` would take every refusal for a success.
+        if isinstance(call.answer, ApplicationError) and after != before:
+            return Transition(None, objection="it neither raises this error nor leaves its state unchanged")
+        return Transition(after)
+
+    def _snapshot(self, value: object) -> Snapshot:
+        try:
+            return Snapshot.of(value)
+        except Exception as error:  # a `__reduce__` can raise anything
+            raise BadRequest(
+                f"the model {self._name} must be copied, but its state, a payload or a result cannot be: {error}"
+            ) from error
+
+
+def _is_answer_of(call: Call, prediction: object) -> bool:
+    """Whether the client would have got the call's answer if the server had returned the prediction."""
+    answer = call.answer
+    if isinstance(answer, ApplicationError) and isinstance(prediction, ApplicationError):
+        return label_of(answer) == label_of(prediction)
+    if isinstance(answer, ApplicationError) or isinstance(prediction, ApplicationError):
+        return False
+    if _is_equal(prediction, answer):
+        return True
+    codec = cached_codec(*call.function.returns, "result")
+    if codec is None:
+        if not isinstance(prediction, bytes | None):
+            raise TypeError("give it a return hint, or return bytes from the model")
+        return False
+    if prediction is None and call.function.signature.declared.is_optional:
+        return False
+    # Encoding turns a tuple into a list, for example, and makes arrays comparable.
+    encoded = codec.encode(prediction)
+    return _is_equal(codec.decode(encoded), answer) or (answer is not None and encoded == codec.encode(answer))
+
+
+def _is_equal(one: object, other: object) -> bool:
+    try:
+        return (one == other) is True
+    except (TypeError, ValueError):  # as for a list of arrays
+        return False

@@ -1,0 +1,63 @@
+"""Turns the state of a user's model into a value that the search can copy, hash and compare.
+
+States are compared by their pickles, because `==` is wrong for this purpose: it fails for arrays, compares most objects
+by identity, and ignores the order of a dict, on which a model may depend. Two equal states can have different pickles,
+which only makes the search longer.
+"""
+
+from __future__ import annotations
+
+import pickle
+from io import BytesIO
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+
+class LostAnswer:
+    """The `result` that a model's method gets for a call whose answer never arrived. It is equal only to itself."""
+
+    def __repr__(self) -> str:
+        return "<lost answer>"
+
+
+class Snapshot(NamedTuple):
+    """A pickle, and the objects that it refers to because copies must share them."""
+
+    data: bytes
+    shared: tuple[object, ...]
+
+    @classmethod
+    def of(cls, value: object) -> Snapshot:
+        file = BytesIO()
+        pickler = _Pickler(file)
+        pickler.dump(value)
+        return cls(file.getvalue(), tuple(pickler.shared))
+
+    def restore(self) -> Any:
+        """Return a new copy of the value."""
+        return _Unpickler(self).load()
+
+    @property
+    def has_lost_answer(self) -> bool:
+        return any(isinstance(item, LostAnswer) for item in self.shared)
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: BytesIO) -> None:
+        super().__init__(file)
+        self.shared: dict[object, int] = {}
+
+    def persistent_id(self, value: object) -> int | None:
+        # Local classes and lambdas have no importable name, and a copy of a sentinel would not be that sentinel.
+        if isinstance(value, (type, FunctionType, ModuleType, LostAnswer)) or type(value) is object:
+            return self.shared.setdefault(value, len(self.shared))
+        return None
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, snapshot: Snapshot) -> None:
+        super().__init__(BytesIO(snapshot.data))
+        self._shared = snapshot.shared
+
+    def persistent_load(self, index: int) -> object:
+        return self._shared[index]

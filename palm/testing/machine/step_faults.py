@@ -1,0 +1,167 @@
+"""Injects the faults that Hypothesis has generated into running functions.
+
+`explore` names a step by its number in a run that it has already made. A state machine has no such run, so a fault here
+waits for a number of steps, and then uses `explore`'s injector.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass
+from math import inf
+
+from hypothesis import strategies as st
+
+from palm.runtime.user_code.envelope import CURRENT, Envelope
+from palm.sim.timeline.model import CALL, RETURN, START, STORE, STORE_NOT_READY, Execution, Step
+from palm.sim.user_code.effects import Delay, Effect, Fault, Phase
+from palm.testing.faults import has_last_replica
+from palm.testing.injection.descriptions import describe_faults
+from palm.testing.injection.injector import Injector, Limits
+from palm.testing.injection.plan import Plan, Point, faults_at
+from palm.testing.injection.redelivery import changes_data
+from palm.testing.simulate import CLIENT_HOST, Simulation
+
+StepFault = tuple[str, float, int] | tuple[str, float, int, int]
+"""A kind of fault, its duration in seconds, and how many opportunities it lets pass. `cut-service` also has the index
+of a service. It is a plain tuple, so that the steps that Hypothesis prints run without an import.
+"""
+
+_WEIGHTS = {
+    ("delay", 0.3): 2,
+    ("kill", 0): 4,
+    ("pause", 8): 3,
+    ("delay", 4): 2,
+    ("cut", 8): 1,
+    ("cut-service", 8): 3,
+    ("delay", 35): 1,
+}
+"""The faults, simplest first, and how often each is chosen. A short delay reorders calls. The longer faults outlast
+leases, the detection of a failed instance, and a client's timeout, but cost more to simulate.
+"""
+
+_STEPS = st.integers(0, 5) | st.integers(0, 11) | st.integers(0, 47)
+"""Each operation of a function has two opportunities, and most functions have few operations."""
+
+SLOW_WRITE_NS = 20_000_000
+"""A simulated operation takes about a hundredth of a function's service time, so two functions that run at once would
+hardly ever both read before either writes. This latency makes that common.
+"""
+MAX_SLOW_WRITES = 3
+"""A function that makes thousands of writes must not exceed its timeout."""
+
+
+def step_faults(kinds: Collection[str]) -> st.SearchStrategy[StepFault | None]:
+    """Return a strategy for faults of these kinds. It gives None if there are no kinds."""
+    faults = [fault for fault, weight in _WEIGHTS.items() if fault[0] in kinds for _ in range(weight)]
+    return st.sampled_from(faults).flatmap(_at_some_step) if faults else st.none()
+
+
+def _at_some_step(fault: tuple[str, float]) -> st.SearchStrategy[StepFault]:
+    kind, duration_s = map(st.just, fault)
+    if fault[0] == "cut-service":
+        return st.tuples(kind, duration_s, _STEPS, st.integers(0, 7))
+    return st.tuples(kind, duration_s, _STEPS)
+
+
+@dataclass(slots=True)
+class _Pending:
+    kind: str
+    duration_s: float
+    steps_left: int
+    service: int = 0
+
+
+class StepInjector(Injector):
+    """Injects faults into the functions of some instances. Unlike under `explore`, the test never waits for a fault.
+
+    Attributes:
+        runs: The executions on those instances, by the trace id of their message and their `server.function`.
+        slows_writes: Whether each function's first writes take `SLOW_WRITE_NS`, which does not count as a fault.
+    """
+
+    def __init__(self, sim: Simulation, instances: Collection[str]) -> None:
+        super().__init__(sim, Plan(0, ()), Limits(inf), None)
+        self.runs = defaultdict[tuple[bytes, str], list[Execution]](list)
+        self.slows_writes = False
+        self._slowed_writes = Counter[Execution]()
+        self._instances = instances
+        self._pending: dict[bytes | None, _Pending] = {}
+        self._traces: dict[Execution, list[bytes]] = {}
+
+    def arm(self, fault: StepFault, trace: bytes | None = None) -> None:
+        """Inject a fault into the message with this trace id, at the latest when its function returns.
+
+        Without a trace id, the steps of all functions count, and the fault replaces any other that is still waiting.
+        """
+        self._pending[trace] = _Pending(*fault)
+
+    def cancel_pending(self) -> None:
+        self._pending.clear()
+
+    def describe_injected(self) -> None:
+        describe_faults(self.injected, self._sim.timeline)
+
+    @property
+    def last_end_ns(self) -> int:
+        return max((fault.until_ns for fault in self.injected), default=0)
+
+    def _is_settled(self) -> bool:
+        return True
+
+    def _on_step(self, step: Step, phase: Phase, effect: Effect) -> Fault | None:
+        if step.execution is None or step.instance not in self._instances:
+            return None
+        if step.kind == START and phase == "before":
+            self._traces[step.execution] = _current_traces()
+            for trace in self._traces[step.execution]:
+                self.runs[trace, step.execution.function].append(step.execution)
+        if not faults_at(step, phase) or step.outcome == STORE_NOT_READY:
+            return None
+        fault = self._take_due_fault(step, self._traces.get(step.execution, []))
+        if fault is None:
+            return self._slow_write(step, effect) if phase == "before" and self.slows_writes else None
+        if fault.kind == "kill" and has_last_replica(self._sim, step.instance):
+            return None
+        if fault.kind in ("cut", "cut-service"):
+            self._cut(step, fault)
+            return None
+        self._sim.recording.has_faults_in_functions = True
+        point = Point(fault.kind, phase, step.kind, step.number, round(fault.duration_s * 1000))
+        return self._inject(point, step, effect, self._instance_of(step))
+
+    def _cut(self, step: Step, fault: _Pending) -> None:
+        other_end = CLIENT_HOST  # the function continues, while its client tries another instance
+        if fault.kind == "cut-service":
+            services = self._sim.services.names
+            other_end = services[fault.service % len(services)]
+        self._sim.cut(f"{step.instance} <-> {other_end}", fault.duration_s)
+        self._sim.timeline.steps[-1].execution = step.execution
+
+    def _slow_write(self, step: Step, effect: Effect) -> Fault | None:
+        assert step.execution is not None, "a function is running"
+        if not changes_data(step) or self._slowed_writes[step.execution] >= MAX_SLOW_WRITES:
+            return None
+        self._slowed_writes[step.execution] += 1
+        if step.kind in (STORE, CALL):
+            effect.fault = Delay(SLOW_WRITE_NS)  # see `Injector._inject`
+            return None
+        return Delay(SLOW_WRITE_NS)
+
+    def _take_due_fault(self, step: Step, traces: list[bytes]) -> _Pending | None:
+        for trace in (*traces, None):
+            if (fault := self._pending.get(trace)) is None:
+                continue
+            is_last_opportunity = trace is not None and step.kind == RETURN
+            if fault.steps_left == 0 or is_last_opportunity:
+                return self._pending.pop(trace)
+            fault.steps_left -= 1
+        return None
+
+
+def _current_traces() -> list[bytes]:
+    """Return the trace id of the running function's message, or those of its batch."""
+    if (work := CURRENT.get()) is None:
+        return []
+    return [Envelope(one, one.index).trace for one in work.together or [work]]
