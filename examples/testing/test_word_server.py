@@ -8,11 +8,13 @@ shrinks any failure to the few faults that matter.
 from collections import Counter
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from palm import HandlerFailed, RegisteredServer
 from palm.testing import Simulation, simulate
+
+PHASES = set(Phase) - {Phase.explain}  # that phase would more than double the time to shrink a failure
 
 
 # Replace this with an import of your own server. It needs no changes to be tested.
@@ -28,7 +30,7 @@ class WordServer(RegisteredServer):
 
 
 # The simplest property: calling the function through a cluster gives the same result as calling it directly.
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25, deadline=None, phases=PHASES)
 @given(st.lists(st.binary(max_size=40), max_size=30))
 def test_cluster_gives_the_same_counts_as_a_direct_call(lines):
     with simulate(WordServer, name="words", instances=2) as sim:
@@ -39,7 +41,7 @@ def test_cluster_gives_the_same_counts_as_a_direct_call(lines):
 # An exception fails only its own message. With `errors="yield"`, the error takes the place of the result.
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25, deadline=None, phases=PHASES)
 @given(st.lists(st.sampled_from([b"", b"   ", b"a word", b"some more words"]), max_size=30))
 def test_a_line_without_words_fails_alone(lines):
     with simulate(WordServer, name="words", instances=2) as sim:
@@ -91,7 +93,7 @@ def inject(sim: Simulation, fault):
 # messages of 400 ms on three instances), which is long enough for faults to hit it.
 
 
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=10, deadline=None, phases=PHASES)
 @given(scripts, st.integers(0, 2**32))
 def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
     lines = [b"word " * (n % 7) for n in range(20)]
@@ -109,7 +111,7 @@ def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
 
 
 # Simulated time is exact, so you can assert on it. Here, one frozen instance of three must not stall the job.
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=10, deadline=None, phases=PHASES)
 @given(st.sampled_from(INSTANCES), st.floats(0.1, 2.0))
 def test_a_frozen_instance_does_not_hold_up_the_job(instance, at):
     with simulate(WordServer, name="words", instances=3, seed=1, service_s=0.25) as sim:

@@ -1,7 +1,7 @@
 """Four ways to test the service in the simulator, all with the set-up of `inventory.testing`."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from inventory.errors import NameTaken, NotFound, NotLoggedIn, OutOfStock
 from inventory.server import Inventory, Receipt
@@ -52,7 +52,7 @@ def test_rejected_calls_say_why(client):
     assert raised.value.details == {"left": 2}
 
 
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=10, deadline=None, phases=set(Phase) - {Phase.explain})
 @given(orders=st.lists(ORDERS, min_size=1, max_size=4))
 def test_each_accepted_order_is_listed(orders):
     with Simulation() as sim:
@@ -74,6 +74,7 @@ class InventoryUnderFaults(PalmMachine):
     server, route = Inventory, "inventory.order"
     payload = ORDERS
     palm_headers = ANN
+    palm_strict = True
 
     def palm_setup(self, sim):
         prepare(sim)

@@ -11,6 +11,7 @@ from tests.support.pages import DOCS, code_blocks, file_name
 from tests.support.tools import require
 from tests.support.users_project import command
 
+GUIDE = DOCS / "property-tests.md"
 FEW_EXAMPLES = """
 from hypothesis import settings
 
@@ -30,7 +31,8 @@ def test_each_test_of_the_guide_fails_until_the_bug_is_fixed(tmp_path: Path) -> 
     """Both pass after the fix, with fewer examples than the reader's. The servers are those in the examples."""
     require("postgres")
     examples = (DOCS.parent / "examples/testing/loyalty.py").read_text(encoding="utf-8")
-    blocks = code_blocks((DOCS / "property-tests.md").read_text(encoding="utf-8"))
+    blocks = code_blocks(GUIDE.read_text(encoding="utf-8"))
+    blocks = blocks[[text.startswith("# shop.py") for _, text in blocks].index(True) :]
     exit_codes = []
     for (language, text), (_, shown) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
         if language == "python":
@@ -51,6 +53,27 @@ def test_each_test_of_the_guide_fails_until_the_bug_is_fixed(tmp_path: Path) -> 
     assert exit_codes == [1, 1, 0]
 
 
+SHRUNK_STEPS = """
+from test_kv import KvUnderFaults
+
+state = KvUnderFaults()
+calls = [(0, "write", {"value": 1}, ("pause", 8, 0)), (0, "write", {"value": 0}, None)]
+state.begin(seed=0, calls=calls, closing={"write": {"value": 0}, "read": {}})
+state.teardown()
+"""
+
+
+def test_model_of_the_guide_finds_the_bug_and_gives_the_shown_report(tmp_path: Path) -> None:
+    server, machine, _, report = (text for _, text in code_blocks(GUIDE.read_text(encoding="utf-8"))[:4])
+    for text in (server, machine):
+        (tmp_path / file_name(text)).write_text(text)
+    (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(100) + UNSHRUNK_MACHINES)
+    assert 'add `repeats = {"write"}`' in command(tmp_path, "pytest test_kv.py").stdout
+    (tmp_path / "steps.py").write_text(SHRUNK_STEPS)
+    assert report in command(tmp_path, "steps").stderr
+
+
+@pytest.mark.short
 def test_property_of_the_readme_holds(tmp_path: Path) -> None:
     for language, text in code_blocks((DOCS.parent / "README.md").read_text(encoding="utf-8")):
         if language == "python":
