@@ -32,7 +32,7 @@ SUBJECTS = {
         *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
         *("many_clients", "queued_calls"),
     ),
-    "capacity": ("worker_costs", "many_workers", "large_cluster", "sim_rate", "predict"),
+    "capacity": ("worker_costs", "many_workers", "large_cluster", "sim_rate", "model_machine", "predict"),
 }
 """The benchmarks of each package. Each is a module whose function `measure` returns a `Figure` or yields several."""
 
