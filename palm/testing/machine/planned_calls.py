@@ -14,19 +14,23 @@ PlannedCall = tuple[int, str, Any, StepFault | None]
 
 CLIENTS = 3
 MAX_CALLS_PER_CLIENT = 4
-CALLS_PER_FAULT = 3
+_HAS_FAULTS = st.sampled_from([False, True, True])
+"""Whether a step's calls get their faults. An exception of a function fails an example only before its first fault."""
 
 
 def planned_calls(
     payloads: Mapping[str, st.SearchStrategy[Any]], fault_kinds: Collection[str]
 ) -> st.SearchStrategy[list[PlannedCall]]:
-    some_fault, no_fault = step_faults(fault_kinds), st.none()
-    faults = st.integers(1, CALLS_PER_FAULT).flatmap(lambda die: some_fault if die == CALLS_PER_FAULT else no_fault)
+    faults = st.none() | step_faults(fault_kinds)
     call = st.one_of([st.tuples(st.just(name), payload, faults) for name, payload in payloads.items()])
     first_client = st.lists(call, min_size=1, max_size=MAX_CALLS_PER_CLIENT)
     other_clients = [st.lists(call, max_size=MAX_CALLS_PER_CLIENT)] * (CLIENTS - 1)
-    return st.tuples(first_client, *other_clients).map(_with_client_numbers)
+    return st.builds(_plan, st.tuples(first_client, *other_clients), _HAS_FAULTS)
 
 
-def _with_client_numbers(by_client: Sequence[list[tuple[str, Any, StepFault | None]]]) -> list[PlannedCall]:
-    return [(client, *call) for client, calls in enumerate(by_client) for call in calls]
+def _plan(by_client: Sequence[list[tuple[str, Any, StepFault | None]]], has_faults: bool) -> list[PlannedCall]:
+    return [
+        (client, name, payload, fault if has_faults else None)
+        for client, calls in enumerate(by_client)
+        for name, payload, fault in calls
+    ]

@@ -69,6 +69,16 @@ class RaisingKv(Kv):
             raise Deadlock
 
 
+class CollidingKv(Kv):
+    """Raises if two writes overlap."""
+
+    def write(self, value: int) -> None:
+        if not self.store.put_if_absent("busy", b"", ttl=5):
+            raise Deadlock
+        super().write(value)
+        self.store.delete("busy")
+
+
 class PoisonedKv(Kv):
     """A write that is interrupted leaves a mark, after which reads fail."""
 

@@ -124,6 +124,11 @@ def test_may_raise_names_a_class_or_its_base(names):
         run(machine_with(server=servers.RaisingKv, may_raise=[KeyError]), [write(-1)])
 
 
+def test_enough_examples_begin_without_faults_to_find_an_exception_of_a_race():
+    with pytest.raises(AssertionError, match="before any fault.*Deadlock"):
+        generate(machine_with(server=servers.CollidingKv, repeats={"write"}), 60)
+
+
 def test_exception_in_a_closing_call_fails():
     with pytest.raises(AssertionError, match=r"read\(\) failed after all faults had ended"):
         run(machine_with(server=servers.PoisonedKv), [write(1, fault=("kill", 0, 2))])
