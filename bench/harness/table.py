@@ -107,26 +107,17 @@ ROWS = {
     "queued_calls_p99": Row("queued_calls", "The p99 latency with 12 real clients and 12 workers"),
     "many_workers_time": Row("many_workers", "Time of a job on 200 real workers"),
     "many_workers_cpu": Row("many_workers", "CPU time to distribute each of its messages"),
+    "model_machine": Row("model_machine", "A `ModelMachine` on a correct counter"),
+    "model_shrinking": Row("model_machine", "Its failures on four servers with a bug"),
 }
 
 HEADLINES = {
     "unary_plain": "One call at a time",
-    "unary_async": "The same with `async def`",
-    "live_rate": "A stream of small results, `live=True`",
-    "live_1m": "The same with results of 1 MiB",
-    "live_age": "Latency of a streamed result, `live=True`",
-    "serving": "A batched model that sleeps, over HTTP",
-    "word_count_copies": "Word count of 20 copies of Python's library",
+    "live_rate": "Small results with `live=True`",
     "everyday_ordinary": "A million CSV rows to Parquet",
     "everyday_rpc": "The same with `direct=True`",
-    "table_wide": "A column added to three million rows, direct, `chunk=50_000`",
-    "bucket_small_direct": "250 small files in a bucket 30 ms away, direct, `chunk=50_000`",
-    "distant_eight_slots_20ms": "Tasks of 10 ms, `concurrency=8`, database 20 ms away",
 }
 """The README's figures, with descriptions that need no neighbouring row."""
-
-PEER_NAMES = {"tuned pool": "pyarrow in a process pool", "32 threads": "pyarrow in 32 threads"}
-"""The README's names for the peers that only docs/performance.md explains."""
 
 BENCHMARKS = tuple(dict.fromkeys(row.benchmark for row in ROWS.values()))
 
@@ -203,13 +194,12 @@ def _comparison(name: str, figure: dict[str, Any]) -> str:
     else:
         best = min(peers, key=peers.__getitem__)
         speed = peers[best] / figure["palm"]
-    peer = PEER_NAMES.get(best, best)
     times = f"{max(speed, 1 / speed):.1f}"
     if times == "1.0":
-        return f"as fast as {peer}"
+        return f"as fast as {best}"
     if speed > 1:
-        return f"{times} times as fast as {peer}"
-    return f"{times} times as slow as {peer}"
+        return f"{times} times as fast as {best}"
+    return f"{times} times as slow as {best}"
 
 
 def _palm_cell(figure: dict[str, Any]) -> str:

@@ -6,7 +6,6 @@ import argparse
 import ast
 import re
 import shlex
-import subprocess
 import sys
 import tokenize
 import tomllib
@@ -189,25 +188,16 @@ def run_examples(name: str, texts: list[str]) -> dict[str, list[str]]:
     return written
 
 
-def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
-    """The blocks are saved as files and run on real processes."""
-    for text in blocks(ROOT / "README.md", "python"):
-        (tmp_path / text.split("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
+def test_the_server_of_the_readme_answers_its_call(tmp_path: Path) -> None:
+    readme = ROOT / "README.md"
+    (tmp_path / "likes.py").write_text(blocks(readme, "python")[0], encoding="utf-8")
+    [call] = [line for text in blocks(readme, "sh") for line in text.splitlines() if line.startswith("palm call")]
     with cluster() as made:
-        journal = f"sqlite:///{tmp_path}/journal.db"
-        made.serve("--journal", journal, script=str(tmp_path / "server.py"))
-        client = [sys.executable, str(tmp_path / "client.py")]
-        variables = {**environment(), "PALM_ETCD": made.endpoint, "PALM_JOURNAL": journal}
-        hello = forked.run([sys.executable, str(tmp_path / "hello.py")], env=variables, capture_output=True, text=True)
-        done = forked.run(client, env=variables, capture_output=True, text=True)
-        [file_job] = [text for text in blocks(ROOT / "README.md", "sh") if "palm job" in text]
-        script = file_job.replace("palm job", 'exec "$0" -m palm job')  # it must be this process's child
-        job = subprocess.run(["sh", "-ec", script, sys.executable], env=variables, cwd=tmp_path, capture_output=True)
-        assert job.returncode == 0, job.stderr.decode()
-    assert (hello.returncode, hello.stdout, hello.stderr) == (0, "HELLO\n", "")
-    assert (done.returncode, done.stdout, done.stderr) == (0, "100000 results\nLATER\n", "")
-    written = "".join(file.read_text() for file in tmp_path.glob("out/*.jsonl"))
-    assert sorted(written.split()) == ['"HELLO"', '"WORLD"']
+        made.serve(script=str(tmp_path / "likes.py"))
+        variables = {**environment(), "PALM_ETCD": made.endpoint}
+        command = [sys.executable, "-m", *shlex.split(call, comments=True)]
+        done = forked.run(command, env=variables, capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "1", "")
 
 
 def test_the_asyncio_example_of_the_clients_page_runs(tmp_path: Path) -> None:

@@ -73,11 +73,34 @@ def test_model_of_the_guide_finds_the_bug_and_gives_the_shown_report(tmp_path: P
     assert report in command(tmp_path, "steps").stderr
 
 
-@pytest.mark.short
-def test_property_of_the_readme_holds(tmp_path: Path) -> None:
-    for language, text in code_blocks((DOCS.parent / "README.md").read_text(encoding="utf-8")):
+SHRUNK_STEPS_OF_THE_README = """
+from test_likes import LikesUnderFaults
+
+state = LikesUnderFaults()
+state.begin(seed=0, calls=[(0, "like", {}, None), (1, "like", {}, None)], closing={"like": {}})
+state.teardown()
+"""
+
+
+@pytest.fixture
+def report_of_the_readme(tmp_path: Path) -> str:
+    """Saves the README's files, and gives the report that it shows."""
+    blocks = code_blocks((DOCS.parent / "README.md").read_text(encoding="utf-8"))
+    for language, text in blocks:
         if language == "python":
             (tmp_path / file_name(text)).write_text(text)
-    (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(5))
-    done = command(tmp_path, "pytest test_text.py")
-    assert done.returncode == 0, done.stdout
+    [report] = [text for language, text in blocks if language == "text"]
+    return report
+
+
+@pytest.mark.short
+def test_example_of_the_readme_gives_the_shown_report(report_of_the_readme: str, tmp_path: Path) -> None:
+    (tmp_path / "steps.py").write_text(SHRUNK_STEPS_OF_THE_README)
+    assert report_of_the_readme in command(tmp_path, "steps").stderr
+
+
+@pytest.mark.usefixtures("report_of_the_readme")
+def test_model_of_the_readme_finds_the_bug(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(100) + UNSHRUNK_MACHINES)
+    done = command(tmp_path, "pytest test_likes.py")
+    assert done.returncode == 1 and "which no order of the calls explains" in done.stdout, done.stdout

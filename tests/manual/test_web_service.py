@@ -60,9 +60,7 @@ def test_double_charge_is_found_in_both_worlds(key, verdict, running, tmp_path):
 
 
 @pytest.mark.parametrize(("key", "status"), [("receipt.id", 0), ("str(uuid.uuid4())", 1)])
-def test_ordinary_test_of_the_readme_finds_the_double_charge(key, status, tmp_path):
-    [quoted] = [block for language, block in code_blocks((DOCS.parent / "README.md").read_text()) if language == "py"]
-    assert quoted in (EXAMPLE / "test_payments.py").read_text()
+def test_ordinary_test_finds_the_double_charge(key, status, tmp_path):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
     server = tmp_path / "src/inventory/checkout.py"
     server.write_text("import uuid\n" + server.read_text().replace('Key": receipt.id', f'Key": {key}'))
