@@ -385,7 +385,7 @@ class Partitions(Input):
             with pytest.raises(ConnectorError, match=f"no longer has offset {lost.record.offset},"):
                 job.read_to_end()
             self.config["auto.offset.reset"] = "earliest"
-        # Limit in docs/reference/known-limits.md: "A Kafka source with `"auto.offset.reset": "earliest"` skips records
+        # Limit in docs/guarantees.md: "A Kafka source with `"auto.offset.reset": "earliest"` skips records
         # that retention has deleted."
         job.counts[lost.lane] += 1
 

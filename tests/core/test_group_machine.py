@@ -130,7 +130,7 @@ class Groups(System):
     def lapse(self, server: str, which: int) -> None:
         """Expire a live instance's lease. The others see it as lost while it keeps running, and it registers again."""
         matching = [peer for peer, instance in self.alive.items() if instance.server == server]
-        # Limit in docs/reference/known-limits.md: "An instance that is frozen or cut off until its lease expires counts
+        # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts
         # as dead too, so three unrelated faults can make a dead letter of a harmless message."
         if which < len(matching) and self.deaths[server] < MAX_DEATHS - 1:
             peer = matching[which]

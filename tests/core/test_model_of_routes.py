@@ -173,7 +173,7 @@ class Job:
 
     def cancellation_delay_ns(self, message: Message, call: Call) -> int:
         """Return the time in which the message's cancellation must reach the instance that has this call."""
-        # Limit in docs/reference/known-limits.md: "Cancelling a whole job can take two heartbeats (1 s) to reach an
+        # Limit in docs/guarantees.md: "Cancelling a whole job can take two heartbeats (1 s) to reach an
         # instance that the client has not connected to yet, such as a worker of a large parallel server."
         awaits_referral = call.server.peer in self.unconnected and message.name not in self.example.cancelled
         return NOTICE_NS + (2 * HEARTBEAT_INTERVAL_NS if awaits_referral else 0)
@@ -217,13 +217,13 @@ class Example:
         generated = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
         self.fault = fault or generated
         self.excuses, self.late_ns = FAULTS[self.fault], TRANSIT_NS
-        # Limit in docs/reference/known-limits.md: "A part of a scattered message that fails with `FateUnknown`, or
+        # Limit in docs/guarantees.md: "A part of a scattered message that fails with `FateUnknown`, or
         # misses its `part_deadline` in a fault, is a failed part like any other."
         if self.excuses.may_lose:
             self.script.policy = replace(self.script.policy, part_deadline=None)
         if is_drain_short:
             self.world.drain_ns = 30 * NS
-            # Limit in docs/reference/known-limits.md: "If a parallel server's leader stops, a message starts again
+            # Limit in docs/guarantees.md: "If a parallel server's leader stops, a message starts again
             # after five seconds if it is scattered, or is running on an instance that is stopping. Its first run
             # continues, and can make parts miss their `part_deadline`."
             is_parallel = any(stage.server in ("parallel", "scatter") for stage in self.script.stages())
@@ -239,7 +239,7 @@ class Example:
         self.stalled_ns, self.busy_until, self.crashes = 0, 0, 0
         self.names = list(dict.fromkeys(stage.server for stage in self.script.stages()))
         self.reduces = "reduce" in self.names
-        # Limit in docs/reference/known-limits.md: "A part of a scattered message that fails with `FateUnknown`, or
+        # Limit in docs/guarantees.md: "A part of a scattered message that fails with `FateUnknown`, or
         # misses its `part_deadline` in a fault, is a failed part like any other."
         may_lose_part = self.excuses.may_lose and "scatter" in self.names and self.script.policy.partial != "fail"
         self.allows_at_most_once = not (self.reduces or may_lose_part)
@@ -259,11 +259,11 @@ class Example:
         rng, world = self.rng, self.world
         self.busy_until = world.now
         if self.fault == "poison":
-            # Limit in docs/reference/known-limits.md: "The exceptions are crashes of a reduction, of a sink that joins
+            # Limit in docs/guarantees.md: "The exceptions are crashes of a reduction, of a sink that joins
             # or orders messages, or of a stage after such a sink: another client's message that was there in all three
             # crashes can become a dead letter too."
             stages = takewhile(lambda stage: stage.server not in ("zip", "order", "reduce"), self.script.route)
-            # Limit in docs/reference/known-limits.md: "The parts of a scattered message share their crashes and are not
+            # Limit in docs/guarantees.md: "The parts of a scattered message share their crashes and are not
             # always isolated, so a poison part can crash more instances, and fail a harmless part or message."
             stages = [stage for stage in stages if stage.server != "scatter"]
             self.script.poison = (rng.choice(stages).function, b"A1") if stages else None
@@ -391,7 +391,7 @@ class Example:
         assert not message.is_never_started, "started although its error was definite"
         if call.tries:
             reach("a function is retried")
-            # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+            # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has
             # passed, the count of tries can start again, and a cancellation can be lost."
             is_handed_over = self.fault in ("drain", "restart", "resign", "lapse")
             backoff_ns = 0 if is_handed_over else BACKOFF_NS
@@ -399,13 +399,13 @@ class Example:
         repeated = [one for one in earlier if one.tries == call.tries]
         assert len(repeated) < 12, "a function runs again and again"
         is_retried = self.script.action(call.stage, call.payload) in ("recover", "keep raising")
-        # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has
         # passed, the count of tries can start again, and a cancellation can be lost."
         may_lose_count = is_retried and (self.excuses.may_repeat or self.fault in ("drain", "restart", "unable"))
         if repeated and not may_lose_count:
             reach("a function runs again after a fault")
             assert self.excuses.may_repeat and not job.spec.at_most_once, "a function ran twice"
-        # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has
         # passed, the count of tries can start again, and a cancellation can be lost. A cancellation can also miss a
         # message that a full instance has rejected, or that is waiting for its turn in an ordered sink."
         may_miss = (self.limit == SMALL_LIMIT and self.is_visited_twice) or call.stage.server == "order"
@@ -448,7 +448,7 @@ class Example:
             failure = payload if isinstance(payload, Failure) else decode_failure(payload)
             assert {failure.reason.encode(), failure.text.rpartition(": ")[2].encode()} & failed[0].causes
             first_calls = [call for call in message.calls if call.header.stage == 0] if message else []
-            # Limit in docs/reference/known-limits.md: "A `HandlerFailed` can be definite although the function ran more
+            # Limit in docs/guarantees.md: "A `HandlerFailed` can be definite although the function ran more
             # than once, if the leader of a parallel server retried or reassigned the message, or the network duplicated
             # it."
             may_be_unaware = self.script.route[0].server in ("parallel", "scatter") or self.fault == "double"
@@ -483,7 +483,7 @@ class Example:
         if self.reduces:
             return None if job.is_cancelled else self.check_reduction(job)
         assert (counts.delivered, state.usage.held_bytes) == (statuses[Status.OK] + statuses[Status.MANY], 0)
-        # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has
         # passed, the count of tries can start again, and a cancellation can be lost. A cancellation can also miss a
         # message that a full instance has rejected, or that is waiting for its turn in an ordered sink."
         if self.fault == "none" and self.limit != SMALL_LIMIT:

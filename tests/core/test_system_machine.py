@@ -251,7 +251,7 @@ class System(RuleBasedStateMachine):
     def crash(self, server: str, which: int, again: bool) -> None:
         """Crash an instance, and optionally start a replacement."""
         matching = [peer for peer, instance in self.alive.items() if instance.server == server]
-        # Limit in docs/reference/known-limits.md: "An instance that is frozen or cut off until its lease expires counts
+        # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts
         # as dead too, so three unrelated faults can make a dead letter of a harmless message."
         if which < len(matching) and self.deaths[server] < MAX_DEATHS - 1:
             peer = matching[which]

@@ -306,7 +306,7 @@ def compare_in_simulator(kind, seed, bucket):
                 sim.freeze(target, rng.choice([1, 8, 30])) if fault == "freeze" else getattr(sim, fault)(target)
             reach("a fault")
 
-        # Limit in docs/reference/known-limits.md: "An instance that is frozen or cut off until its lease expires counts
+        # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts
         # as dead too, so three unrelated faults can make a dead letter of a harmless message."
         faults = rng.sample(
             ["freeze", "drain", "client", "client", *["crash"] * 2 * (not is_poisoned)], rng.randrange(1, 5)

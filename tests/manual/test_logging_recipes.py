@@ -46,7 +46,7 @@ def serving(folder: Path, code: str, *options: str) -> Iterator[tuple[Running, p
 
 
 def test_plain_formatter_has_the_task(tmp_path: Path) -> None:
-    code = recipe("reference/processes.md", "addFilter") + SHOP.format(statement='logging.warning("sent")')
+    code = recipe("operations.md", "addFilter") + SHOP.format(statement='logging.warning("sent")')
     with serving(tmp_path, code) as (server, client):
         for function in "plain", "child":
             client.enqueue(f"shop.{function}", 1, id=function).result()
@@ -56,7 +56,7 @@ def test_plain_formatter_has_the_task(tmp_path: Path) -> None:
 
 
 def test_structlog_has_the_task(tmp_path: Path) -> None:
-    code = recipe("reference/processes.md", "structlog") + SHOP.format(statement='structlog.get_logger().info("sent")')
+    code = recipe("operations.md", "structlog") + SHOP.format(statement='structlog.get_logger().info("sent")')
     with serving(tmp_path, code) as (server, client):
         for function in "plain", "child":
             client.enqueue(f"shop.{function}", 1, id=function).result()

@@ -44,7 +44,7 @@ def run_until_stable(sim: Simulation, run: Callable[[], Any]) -> Any:
             run()
             break
         except JobTakenOver as error:
-            # Limit in docs/reference/known-limits.md: "If the journal loses a whole named job, `run` raises
+            # Limit in docs/guarantees.md: "If the journal loses a whole named job, `run` raises
             # `JobTakenOver`, and the next `run` starts from the beginning."
             assert "lost" in str(error), "only a job that the journal no longer lists may stop"
     sim.run(5)
@@ -64,7 +64,7 @@ def test_every_message_has_one_outcome_and_reaches_every_sink(seed: int, tmp_pat
         expected = [2 * n for n in range(1, COUNT)]
         assert tuple(run.ledger) == (COUNT, COUNT - 1, 1, 0, 0, 0)
         assert [int(result) for outcome in run.outcomes() for result in outcome.results] == rows(sim) == expected
-        # Limit in docs/reference/known-limits.md: "Other sinks may receive some results again, in outputs with new
+        # Limit in docs/guarantees.md: "Other sinks may receive some results again, in outputs with new
         # ids."
         assert set(outside.results) == set(map(json.loads, path.read_text().split())) == set(expected)
 
@@ -78,7 +78,7 @@ def test_stream_equals_its_serial_computation(seed: int) -> None:
         inject_failovers(sim, random.Random(seed), 1.2)
         run = run_until_stable(sim, lambda: client.run("clicks", Paced(events, 0.1), ROUTE, into=outside))
         assert observed(client, "clicks") == serial(events)
-        # Limit in docs/reference/known-limits.md: "Other sinks may receive some results again, in outputs with new
+        # Limit in docs/guarantees.md: "Other sinks may receive some results again, in outputs with new
         # ids."
         written = {payload for output in outside.outputs.values() for _, payload in output}
         assert written == {result for outcome in run.outcomes() for result in outcome.results}

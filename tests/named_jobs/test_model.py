@@ -212,7 +212,7 @@ class Example:
         job = self.job
         if not job.is_stream:
             return COMMIT_WITHIN_S
-        # Limit in docs/reference/known-limits.md: "A stream starts with a batch of 16 messages, and lets later batches
+        # Limit in docs/guarantees.md: "A stream starts with a batch of 16 messages, and lets later batches
         # take twice as long as its quickest one."
         slow_items = [sum(item["slow"] is not None for item in job.items_of(order)) for order in job.orders]
         first_batches = (slow_items[start : start + 16] for start in range(len(slow_items)))  # after any restart

@@ -192,7 +192,7 @@ class Sink(palm.Connector):
         if self.name == "journal":
             return self._job.supervisor.query(f"SELECT id, result FROM {self._job.name}")
         results = [result for output in self.outputs.values() for result in output]
-        # Limit in docs/reference/known-limits.md: "Other sinks may receive some results again, in outputs with new
+        # Limit in docs/guarantees.md: "Other sinks may receive some results again, in outputs with new
         # ids."
         return list(set(results)) if self._job.supervisor.has_lost_commits else results
 
@@ -266,7 +266,7 @@ class Job:
             f"AND state = 'queued') FROM palm_jobs WHERE {THIS_JOB}",
             self.name,
         )
-        # Limit in docs/reference/known-limits.md: "Inputs whose commit was lost are read again, so the source must
+        # Limit in docs/guarantees.md: "Inputs whose commit was lost are read again, so the source must
         # still have them."
         if not self.supervisor.has_lost_commits:
             assert not unfinished and ended > max(message.sequence for message in self.deliveries[:position])
@@ -287,7 +287,7 @@ class Job:
             self.messages.append(Message(sequence, payload, record, set(self.sinks)))
             self.choose_fate(self.messages[-1])
             self.deliveries.append(self.messages[-1])
-            # Limit in docs/reference/known-limits.md: "After a restart, a job does not recognize a redelivered record
+            # Limit in docs/guarantees.md: "After a restart, a job does not recognize a redelivered record
             # if `keep` has deleted its outcome."
             if self.style == "ids" and not self.prunes and rng.random() < 0.4:
                 reach("a message is delivered again")
@@ -337,7 +337,7 @@ class Job:
         messages = (self.retry() if retries else []) + (self.feed() if feeds else [])
         self.is_complete |= finishes
         supervisor.faults = [generate_fault(self.rng) for _ in range(self.rng.choice([0, 1, 1, 2]))]
-        # Limit in docs/reference/known-limits.md: "If the journal loses a whole named job, `run` raises `JobTakenOver`,
+        # Limit in docs/guarantees.md: "If the journal loses a whole named job, `run` raises `JobTakenOver`,
         # and the next `run` starts from the beginning."
         if self.round > 1 and self.has_failovers:
             supervisor.faults = [Fault("lose commits", "COMMIT", "before", self.rng.randint(1, 3))]

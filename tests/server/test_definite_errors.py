@@ -108,7 +108,7 @@ def test_error_is_definite_if_the_call_was_never_sent(is_warm, route, fault, fau
         elif payload in traffic:
             reach("sent and lost")
         elif payload in held and fault in ("freeze", "cut"):
-            # Limit in docs/reference/known-limits.md: "A call that is queued on a connection that is still opening
+            # Limit in docs/guarantees.md: "A call that is queued on a connection that is still opening
             # counts as sent."
             reach("connecting")
         else:

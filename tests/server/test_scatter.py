@@ -22,7 +22,7 @@ fault_lists = st.lists(
         st.integers(0, 3).map(lambda index: f"parts[{index}]"),
         st.sampled_from([0.3, 2.0, 7.0]),
     ),
-    # Limit in docs/reference/known-limits.md: "An instance that is frozen or cut off until its lease expires counts as
+    # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts as
     # dead too, so three unrelated faults can make a dead letter of a harmless message."
     max_size=2,
 )

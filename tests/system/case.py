@@ -157,7 +157,7 @@ class Case:
 
     def may_dead_letter(self) -> bool:
         """Return whether one message could be involved in `MAX_DEATHS` crashes, and so be correctly dead-lettered."""
-        # Limit in docs/reference/known-limits.md: "An instance that is frozen or cut off until its lease expires counts
+        # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts
         # as dead too, so three unrelated faults can make a dead letter of a harmless message."
         return sum(fault.kind not in ("drain", "stop", "noise") for fault in self.faults) >= MAX_DEATHS
 

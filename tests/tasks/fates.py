@@ -169,11 +169,11 @@ class Fates(Tasks):
             reach("a task is dead-lettered")
             # Limit in docs/tasks.md: "A task whose process has crashed five times fails with `DeadLettered`. Deploys do
             # not count as crashes."
-            # Limit in docs/reference/task-rules.md: "A takeover counts as a crash."
+            # Limit in docs/tasks.md: "A takeover counts as a crash."
             crashes = [fault for fault in faults if fault.kind != "drain"]
             assert wish.crashes or wish.is_broken or len(crashes) >= 4, f"dead-lettered for another's crashes: {info}"
         if isinstance(info.error, palm.HandlerFailed) and info.error.kind == "TimeoutError":
-            # Limit in docs/reference/task-rules.md: "A function's `timeout` includes the time for which its process was
+            # Limit in docs/tasks.md: "A function's `timeout` includes the time for which its process was
             # frozen."
             was_frozen = any(fault.kind == "freeze" for fault in faults)
             assert wish.seconds > TIMEOUT_S or was_frozen, f"the timeout counted more than the function: {info}"
@@ -181,7 +181,7 @@ class Fates(Tasks):
         if starts and "expires" in wish.options and not self.history.operations[info.id]:
             has_crashed = any(isinstance(one.error, palm.FateUnknown) for one in info.tries)
             is_late = min(starts) > info.enqueued_at + wish.options["expires"] + SLACK_S
-            # Limit in docs/reference/task-rules.md: "After a crash or a takeover, it therefore runs regardless of
+            # Limit in docs/tasks.md: "After a crash or a takeover, it therefore runs regardless of
             # `expires`, or fails with `FateUnknown` if it is `at_most_once`, even if its function had not begun."
             is_excused = has_crashed or any(fault.kind in ("freeze", "drain") for fault in faults) and info.attempts > 1
             assert not is_late or is_excused, f"started after it had expired: {info}"
@@ -209,7 +209,7 @@ class Fates(Tasks):
         for first, second in combinations(plain, 2):
             is_same_lane = tasks[first].route == tasks[second].route
             if is_same_lane and starts[first] > starts[second] + SLACK_S + self.history.lag_s:
-                # Limit in docs/reference/task-rules.md: "Tasks are claimed in order, but one can start after a later
+                # Limit in docs/tasks.md: "Tasks are claimed in order, but one can start after a later
                 # one if their key has a `limit`, or if a fault delays its worker."
                 was_interrupted = tasks[first].tries and tasks[first].tries[0].at < starts[first]
                 was_disturbed = self.history._was_disturbed(None, starts[second] - RECOVERY_S, starts[first])
@@ -224,7 +224,7 @@ class Fates(Tasks):
                 continue
             if first.process != second.process:
                 reach("a rate spans two processes")
-            # Limit in docs/reference/task-rules.md: "A task can start sooner than its `rate` allows after a freeze, an
+            # Limit in docs/tasks.md: "A task can start sooner than its `rate` allows after a freeze, an
             # outage of etcd or lost commits."
             is_excused = self.history._had("rollback", None, first.start - LEASE_S, second.start)
             is_excused |= self.history._had("freeze", None, first.start - LEASE_S, first.start)

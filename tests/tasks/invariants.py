@@ -189,7 +189,7 @@ class History:
             for first, second in pairwise(run for run in runs if run.task == task):
                 is_same_life = not self._replayed(task, first.start - LEASE_S, second.start)
                 # A rollback can revive a task that had ended, and that had given up its slot.
-                # Limit in docs/reference/known-limits.md: "A task's stage runs again if its claim or its outcome was
+                # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was
                 # lost, even if it is `at_most_once` or has a key."
                 is_revived = self._had("rollback", None, first.start - LEASE_S, second.start)
                 if first.start < at < second.start and is_same_life and not is_revived:
@@ -202,10 +202,10 @@ class History:
         """
         position = {name: index for index, name in enumerate(self.orders)}
         for key, runs in self._runs_by_key().items():
-            # Limit in docs/reference/task-rules.md: "A replayed task can run after later tasks of its key."
+            # Limit in docs/tasks.md: "A replayed task can run after later tasks of its key."
             runs = [run for run in runs if run.task in position and not self._replayed(run.task, 0, run.start)]
             for first, second in pairwise(runs):
-                # Limit in docs/reference/task-rules.md: "Tasks are claimed in order, but one can start after a later
+                # Limit in docs/tasks.md: "Tasks are claimed in order, but one can start after a later
                 # one if their key has a `limit`, or if a fault delays its worker."
                 may_overlap = min(self.orders[first.task].limit, self.orders[second.task].limit) > 1
                 is_in_order = position[first.task] <= position[second.task] or may_overlap
@@ -237,7 +237,7 @@ class History:
         """A task can read its parents, unless one of the two was deleted, or it has failed before or was taken over."""
         for task, parent, at in self.missing:
             run = [run for run in self._runs_by_task()[task] if run.start <= at][-1]
-            # Limit in docs/reference/task-rules.md: "A replay, or a function that is still running, may then find them
+            # Limit in docs/tasks.md: "A replay, or a function that is still running, may then find them
             # gone."
             is_excused = self.operations[task] or self._did(parent, ("delete",), 0, at + LEASE_S)
             is_excused = is_excused or self._replayed(task, 0, at) or self._may_be_taken_over(run, at)
@@ -253,7 +253,7 @@ class History:
                 if index and last.stage == run.stage and last.reports:
                     # Limit in docs/tasks.md: "Only the latest value is stored, twice a second, so a tight loop is
                     # cheap, and a crash can lose the last second."
-                    # Limit in docs/reference/task-rules.md: "Progress that was not stored yet is lost in a stop, a
+                    # Limit in docs/tasks.md: "Progress that was not stored yet is lost in a stop, a
                     # freeze or an outage of the journal, too."
                     was_disturbed = self._was_disturbed(last.worker, last.start - LEASE_S, run.start)
                     assert was_disturbed or run.checkpoint == last.reports[-1].value, f"lost its checkpoint: {run}"
@@ -272,7 +272,7 @@ class History:
                     assert shown not in stale, f"overwritten by a worker that was taken over: {run}"
             reports = runs[-1].reports
             if reports and reports[-1].at < sample.at - PROGRESS_S - self.lag_s:
-                # Limit in docs/reference/task-rules.md: "Progress that was not stored yet is lost in a stop, a freeze
+                # Limit in docs/tasks.md: "Progress that was not stored yet is lost in a stop, a freeze
                 # or an outage of the journal, too."
                 was_disturbed = self._was_disturbed(
                     runs[-1].worker, runs[-1].start - LEASE_S, reports[-1].at + PROGRESS_S + self.lag_s
@@ -296,7 +296,7 @@ class History:
             assert result is None or (result["name"], result["done"]) == (info.id, [*stages]), f"{info} has {result}"
         elif isinstance(info.error, palm.FateUnknown):
             crashed_at = [one.started_at for one in info.tries if isinstance(one.error, palm.FateUnknown)]
-            # Limit in docs/reference/task-rules.md: "After a crash or a takeover, it therefore runs regardless of
+            # Limit in docs/tasks.md: "After a crash or a takeover, it therefore runs regardless of
             # `expires`, or fails with `FateUnknown` if it is `at_most_once`, even if its function had not begun."
             was_starting = any(at and self._was_disturbed(None, at, at + 1 + self.lag_s) for at in crashed_at)
             assert was_starting or any(run.function == "once" for run in runs), f"failed while it waited: {info}"
@@ -381,11 +381,11 @@ class History:
 
     def may_be_lost(self, at: float) -> bool:
         """Whether the journal may have lost a commit that was made, or acknowledged, at about that time."""
-        # Limit in docs/reference/known-limits.md: "A lost enqueue, retry or cancellation stays lost."
+        # Limit in docs/guarantees.md: "A lost enqueue, retry or cancellation stays lost."
         return self._had("rollback", None, at - 0.1, at + 0.1)
 
     def _may_have_lost_claim(self, run: Run) -> bool:
-        # Limit in docs/reference/known-limits.md: "A task's stage runs again if its claim or its outcome was lost, even
+        # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even
         # if it is `at_most_once` or has a key."
         return self._had("rollback", None, run.start - LEASE_S, run.start)
 

@@ -108,8 +108,8 @@ class Tasks(RuleBasedStateMachine):
     def unclaimed_before(self, name: str, at: float) -> list[str]:
         """List the older tasks with this one's key that have never been claimed, unless it has started before."""
         is_first = not any(run.task == name for run in self.history.runs.values())
-        # Limit in docs/reference/task-rules.md: "A replayed task can run after later tasks of its key."
-        # Limit in docs/reference/known-limits.md: "A task's stage runs again if its claim or its outcome was lost, even
+        # Limit in docs/tasks.md: "A replayed task can run after later tasks of its key."
+        # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even
         # if it is `at_most_once` or has a key."
         if not is_first or self.was_any_replayed(name) or self.history._had("rollback", None, at - LEASE_S, at):
             return []
@@ -382,7 +382,7 @@ class Tasks(RuleBasedStateMachine):
                 is_acknowledged = True
                 break
         self.sim.run(max(0, ends_at - self.now) + 0.001)
-        # Limit in docs/reference/known-limits.md: "A lost enqueue, retry or cancellation stays lost."
+        # Limit in docs/guarantees.md: "A lost enqueue, retry or cancellation stays lost."
         rollbacks = [fault.end for fault in self.history.faults if fault.kind == "rollback"]
         if is_acknowledged and max(rollbacks, default=0) < ends_at - seconds:
             assert self.query("SELECT 1 FROM palm_tasks WHERE id = ?", name), f"{name} was acknowledged, but is lost"

@@ -120,7 +120,7 @@ class Expected:
         if (ending == "die" and "die" in self.endings) or (ending == "cancel" and server == "bare"):
             ending = "return"
         self.endings.append(ending)
-        # Limit in docs/reference/task-rules.md: "`set_progress` does nothing on an instance without `--journal`."
+        # Limit in docs/tasks.md: "`set_progress` does nothing on an instance without `--journal`."
         if ending not in ("cancel", "die") and server != "bare":
             self.progress, self._progress_stage = number, self._stage
         self._gap = WORK_S, WORK_S + SOON_S

@@ -340,7 +340,7 @@ class Namespace:
 
     def is_replay_predictable(self, tasks: list[Task]) -> bool:
         """A parent that is gone counts for as long as its row happens to remain, unless it was deleted unfinished."""
-        # Limit in docs/reference/task-rules.md: "A replay, or a function that is still running, may then find them
+        # Limit in docs/tasks.md: "A replay, or a function that is still running, may then find them
         # gone."
         parents = [parent for task in self.plain.with_dependents(tasks) for parent in task.parents]
         return all(self.plain.exists(one) or (one.is_deleted and one.state != "done") for one in parents)

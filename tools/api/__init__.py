@@ -83,8 +83,6 @@ TOPICS = {
 """The pages of names, by their file's name. Exceptions that are not listed are added to "errors"."""
 
 RULES = {
-    "Tasks": "task-rules",
-    "Production": "processes stops status known-limits",
     "Testing": "simulator check reproduce suite-check scenarios",
 }
 """The hand-written pages of docs/reference, as the index groups them."""

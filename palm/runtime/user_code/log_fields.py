@@ -12,7 +12,7 @@ from palm.wire.metadata import metadata_of
 def log_fields() -> dict[str, str]:
     """Return the `task`, `job` and `trace` of the message that the calling function is handling, for your own logs.
 
-    These are the fields that `palm run --json-logs` adds. See docs/reference/processes.md for examples with a plain
+    These are the fields that `palm run --json-logs` adds. See docs/operations.md#logs for examples with a plain
     formatter and with structlog.
 
     Returns:

@@ -351,7 +351,7 @@ class Stream:
     def play(self, rounds: int, *, deletes_job: bool) -> None:
         actions = [self.feed, self.feed, self.retry]
         if self.is_windowed:
-            # Limit in docs/reference/known-limits.md: "After `palm jobs reset-watermark`, a stage with `idle` may move
+            # Limit in docs/guarantees.md: "After `palm jobs reset-watermark`, a stage with `idle` may move
             # its watermark forward again."
             actions += [self.replay, self.replay, *[self.reset_watermark] * (2 if self.window.idle is None else 0)]
         for action in self.feed, *self.rng.choices(actions, k=rounds), self.finish, actions[2 + self.is_windowed]:
