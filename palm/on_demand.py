@@ -7,10 +7,13 @@ processes that must not import PALM's code later: servers, the gateway and simul
 
 from __future__ import annotations
 
+import datetime
 import logging  # noqa: F401  # its fork hook takes a lock that imports need, so it must be registered before ours
 import os
 import sys
 from _thread import RLock
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -88,6 +91,8 @@ NAMES = {
 
 _MODULE_OF = {name: module for module, names in NAMES.items() for name in names}
 
+_DATE_CLASSES = {"date": datetime.date, "datetime": datetime.datetime}
+
 _importing = RLock()
 """Held during an import. Two threads that enter an import cycle at different modules could otherwise get half of a
 module, and a child that is forked meanwhile would wait forever for the import to end.
@@ -104,8 +109,22 @@ def public_value(name: str) -> Any:
 
 
 def _import(module: str) -> ModuleType:
-    with _importing:
+    with _importing, _original_date_classes():
         return import_module(module)
+
+
+@contextmanager
+def _original_date_classes() -> Iterator[None]:
+    """Undo a test's patches of `datetime`, because a module that is imported under them keeps the fakes in its tables.
+
+    freezegun causes such imports by itself: after patching, it reads every attribute of `palm`.
+    """
+    current = {name: getattr(datetime, name) for name in _DATE_CLASSES}
+    vars(datetime).update(_DATE_CLASSES)
+    try:
+        yield
+    finally:
+        vars(datetime).update(current)
 
 
 _import("palm.cli.run_server")  # it notes the working directory, before the user's script can change it

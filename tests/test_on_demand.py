@@ -86,6 +86,23 @@ def test_working_directory_is_noted_with_the_first_name() -> None:
     assert output_of(program) == "True"
 
 
+def test_modules_do_not_keep_the_date_classes_that_a_test_has_patched_in() -> None:
+    """freezegun does this, and jobs of later tests could not write dates."""
+    program = """
+        import datetime, gc
+        from unittest import mock
+        palm.Client
+        fakes = {name: type("Fake", (getattr(datetime, name),), {}) for name in ("date", "datetime")}
+        with mock.patch.multiple(datetime, **fakes):
+            for name in dir(palm):
+                getattr(palm, name)
+            assert (datetime.date, datetime.datetime) == tuple(fakes.values())
+        holders = gc.get_referrers(*fakes.values())
+        print([name for name, module in sys.modules.items() if any(vars(module) is holder for holder in holders)])
+    """
+    assert output_of(program) == "[]"
+
+
 def test_threads_can_use_different_names_at_once() -> None:
     program = """
         from concurrent.futures import ThreadPoolExecutor
