@@ -201,6 +201,7 @@ def with_field(hint, default=..., **config):
     [
         *(Computed, Serialized, Replaced, pydantic.RootModel[int], with_field(Score)),
         *(with_field(int, Field(alias="other")), with_field(int, Field(exclude=True))),
+        *(with_field(int, Field(validation_alias="other")), with_field(int, Field(serialization_alias="other"))),
         *(with_field(Annotated[int, pydantic.PlainSerializer(str)]), with_field(pydantic.Json[int])),
         *(with_field(pydantic.Base64Str), with_field(pydantic.SecretStr), with_field(pydantic.SerializeAsAny[int])),
         *(with_field(int, extra="allow"), with_field(int, revalidate_instances="always")),

@@ -57,4 +57,6 @@ def _hints_of(model: Any) -> dict[str, Any]:
 
 def _is_plain(part: Mapping[str, Any]) -> bool:
     """Whether a part of a core schema has no serializer, alias or exclusion. A computed field has its own kind."""
+    if "validation_alias" in part:  # the codec writes the field under this name too
+        return False
     return part["type"] in _PLAIN_KINDS and not any(part[key] for key in part if key.startswith("serialization"))
