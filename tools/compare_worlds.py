@@ -1,7 +1,7 @@
 """Run scenarios in the simulator and on real processes, and tabulate the differences in checks and latency.
 
-`python tools/compare_worlds.py FILE...` runs `palm simulate --compare` on each file and rewrites the table between the
-two markers in docs/internals/real-processes.md. Do not edit that table by hand.
+`python tools/compare_worlds.py FILE...` runs `palm simulate --compare` on each file and prints a table.
+docs/internals/real-processes.md has the conclusions.
 """
 
 from __future__ import annotations
@@ -11,14 +11,11 @@ import json
 import os
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs" / "internals" / "real-processes.md"
-BEGIN, END = "<!-- made by tools/compare_worlds.py -->\n", "<!-- end -->\n"
 SCENARIOS = (
     *("partition.yaml --scale 0.45", "real/one-way.yaml", "real/connections.yaml", "real/processes.yaml"),
     *("real/worker-crash.yaml", "real/leader-crash.yaml", "scatter/part-worker-crash.yaml"),
@@ -90,24 +87,16 @@ def short(ms: float) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenario", nargs="*", help="path under scenarios/, with options (default: a built-in list)")
-    parser.add_argument("--out", type=Path, default=PAGE, help="page whose table is replaced")
     parser.add_argument("--at-once", type=int, default=1, help="number of scenarios to run in parallel (default: 1)")
     args = parser.parse_args()
-    rows, loads = [], [os.getloadavg()[0]]
+    print("| scenario | checks that agree | p50 | p90 | p99 | first to last |\n|---|---|---|---|---|---|")
+    loads = [os.getloadavg()[0]]
     with ThreadPoolExecutor(args.at_once) as pool:
         for found in pool.map(compared, args.scenario or SCENARIOS):
-            rows.append(row(found))
+            print(row(found), flush=True)
             loads.append(os.getloadavg()[0])
-            print(rows[-1], flush=True)
-    heading = (
-        f"{time.strftime('%Y-%m-%d')}, {os.cpu_count()} cores, {args.at_once} at a time, "
-        f"load average {min(loads):.1f} to {max(loads):.1f} (including other work).\n\n"
-        "| scenario | checks that agree | p50 | p90 | p99 | first to last |\n|---|---|---|---|---|---|\n"
-    )
-    text = args.out.read_text()
-    head, _, rest = text.partition(BEGIN)
-    _, _, tail = rest.partition(END)
-    args.out.write_text(head + BEGIN + heading + "\n".join(rows) + "\n" + END + tail)
+    print("\nEach cell has the simulated value, the real value and the relative error.")
+    print(f"{os.cpu_count()} cores, {args.at_once} at a time, load average {min(loads):.1f} to {max(loads):.1f}.")
     return 0
 
 

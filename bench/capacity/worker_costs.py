@@ -1,7 +1,7 @@
 """The memory, connections and idle queries of a worker and of a client, and the time of `palm restart`.
 
-These are the figures of docs/capacity.md. The workers load nothing, and have a journal in PostgreSQL. The client waits
-for a task and runs a job. Memory and connections are read at its end, because idle connections close later. The
+These are the figures of docs/performance.md. The workers load nothing, and have a journal in PostgreSQL. The client
+waits for a task and runs a job. Memory and connections are read at its end, because idle connections close later. The
 simulator gives only counts, for a larger cluster.
 """
 

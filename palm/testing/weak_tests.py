@@ -9,7 +9,8 @@ class WeakTestWarning(UserWarning):
 
     - Some source lines got no fault, because the budget ended first. The warning lists them.
     - A run differed from the first one before its fault. Usually a shared global or a library's cache has survived, and
-      later runs skip the code that filled it. Reset it at the start of the test.
+      later runs skip the code that filled it. The warning names the shared variables that changed. Clear a library's
+      cache at the start of the test, but do not reset a server's state there, because naming it keeps it shared.
     - An instance got no work, or no fault touched a message.
     - The two versions of an upgrade never ran at the same time.
     - A server had effects that the simulator cannot intercept.

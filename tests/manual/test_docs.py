@@ -369,9 +369,8 @@ def test_troubleshooting_quotes_messages_that_exist() -> None:
     assert quotes and [fragment for fragment in fragments if not is_in_a_string(fragment, sources)] == []
 
 
-def test_troubleshooting_explains_every_exported_exception() -> None:
-    page = prose(ROOT / "docs" / "troubleshooting.md")
-    explained = {*_HEADING.findall(page), *re.findall(r"`(\w+)`", page)}
+def test_reference_explains_every_exported_exception() -> None:
+    explained = set(_HEADING.findall(prose(api.REFERENCE / "errors.md")))
     values = {name: getattr(palm, name) for name in palm.__all__}
     exceptions = {name for name, value in values.items() if isinstance(value, type) and issubclass(value, Exception)}
     assert len(exceptions) > 20 and exceptions - explained == set()

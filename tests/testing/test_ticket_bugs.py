@@ -1,4 +1,4 @@
-"""The table in docs/testing.md says truly which method of testing finds which bug."""
+"""The table in docs/performance.md says truly which method of testing finds which bug."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.testing.ticket_bugs import BUGS, COMMANDS, MAX_RUN_S, NO_BUG, ROOT, p
 
 
 def documented_verdicts(bug: str) -> dict[str, str]:
-    lines = (ROOT / "docs/testing.md").read_text(encoding="utf-8").splitlines()
+    lines = (ROOT / "docs/performance.md").read_text(encoding="utf-8").splitlines()
     rows = {title: cells for title, *cells in (line.strip("| ").split(" | ") for line in lines if line[:1] == "|")}
     return {method: cell.partition(",")[0] for method, cell in zip(rows["Bug"], rows[bug], strict=True)}
 

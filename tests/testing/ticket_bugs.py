@@ -1,6 +1,6 @@
 """Plants four bugs in examples/testing/tickets, and runs each method of testing on the result.
 
-`python -m tests.testing.ticket_bugs` prints the table of docs/testing.md, with this machine's CPU times.
+`python -m tests.testing.ticket_bugs` prints the table of docs/performance.md, with this machine's CPU times.
 """
 
 from __future__ import annotations

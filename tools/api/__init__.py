@@ -83,7 +83,7 @@ TOPICS = {
 """The pages of names, by their file's name. Exceptions that are not listed are added to "errors"."""
 
 RULES = {
-    "Testing": "simulator check reproduce suite-check scenarios",
+    "Testing": "scenarios",
 }
 """The hand-written pages of docs/reference, as the index groups them."""
 

@@ -41,8 +41,8 @@ RULES = {
     "dlq": "../operations.md#dead-letters",
     "journal": "../journal.md",
     "secure": "../security.md",
-    "check": "check.md",
-    "reproduce": "reproduce.md",
+    "check": "../check.md",
+    "reproduce": "../reproduce.md",
     "simulate": "scenarios.md#running-a-scenario",
     "scenario": "scenarios.md",
 }

@@ -91,7 +91,7 @@ def explore(
             list(client.map([1, 2, 3], "points.earn"))
             assert client.call("points.total", "", returns=int) == 6
 
-    See docs/reference/simulator.md#exploring-faults for the search, the budget, and the errors that do not fail a run.
+    See docs/testing.md#rules for the search, the budget, and the errors that do not fail a run.
     """
     for fault in [faults] if isinstance(faults, str) else faults:
         if fault not in FAULTS:

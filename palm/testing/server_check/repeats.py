@@ -3,6 +3,20 @@
 A delay holds one call before one of its operations, while the other calls run until they end or wait for a lock.
 Holding it one operation later changes nothing if that operation commutes with all that the others did meanwhile, as a
 read does with an uncommitted write. Tables and keys are not compared, because a trigger or a script can touch any.
+
+A delay is skipped in three cases:
+
+- The call has no operation left, or no other call would run before it ends.
+- An earlier run held the call at the same operation, and the others had done nothing before that which conflicts with
+  it.
+- An earlier run held it a few operations away, and these commute with all that the others did meanwhile. Reads commute
+  with reads and with uncommitted writes, and operations on different services commute.
+
+Delays and faults are optional while a driver or the journal prepares a PostgreSQL connection.
+
+A crash is skipped if an earlier one left the same committed data. Nothing is skipped for calls that share a process,
+use files, or make several operations at once. The comparison ignores time, so it may skip the only delay
+during which a short timeout expires.
 """
 
 from __future__ import annotations

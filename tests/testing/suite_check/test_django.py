@@ -113,8 +113,8 @@ def write_project(folder, database):
 def test_manage_py_runs_the_check_with_the_projects_own_runner(tmp_path):
     write_project(tmp_path, SQLITE)
     write(tmp_path, manage="from django.core.management import execute_from_command_line\nexecute_from_command_line()")
-    page = (ROOT / "docs" / "web-applications.md").read_text()
-    [documented] = re.findall(r"python (manage\.py test --testrunner [\w.]+)", page)
+    page = (ROOT / "docs" / "suite-check.md").read_text()
+    [documented] = set(re.findall(r"python (manage\.py test --testrunner [\w.]+)", page))
     variables = os.environ | {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT)}
 
     done = forked.run(

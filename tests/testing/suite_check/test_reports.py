@@ -17,7 +17,7 @@ def test_lost_update_is_reported_with_its_rows_lines_and_a_command_that_repeats_
 
     assert found.status == 1
     without_code = re.sub(r" \(`.*?`\)", "", found.text)
-    [shown] = re.findall(r"```text\n(error: race .*?)```", (ROOT / "docs/web-applications.md").read_text(), re.DOTALL)
+    [shown] = re.findall(r"```text\n(error: race .*?)```", (ROOT / "docs/suite-check.md").read_text(), re.DOTALL)
     assert [line for line in shown.splitlines() if line.strip() not in without_code] == []
     assert "SET n = n - 1" in found.text
     [replay] = re.findall(r"replay: (.*)", found.output)

@@ -29,7 +29,7 @@ def test_the_race_is_reported_as_shown_and_its_fix_passes(tmp_path: Path) -> Non
     require("postgres")
     page = (ROOT / "docs" / "web-applications.md").read_text()
     app, test, reused, *_ = re.findall(r"```py\n(.*?)```", page, re.DOTALL)
-    _, shown = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
+    [shown] = re.findall(r"```text\n(.*?)```", page, re.DOTALL)
     (tmp_path / "jars.py").write_text(app)
     (tmp_path / "test_jars.py").write_text(f"import pytest\n{test}\n{reused}")
     output = command(tmp_path, "pytest --palm-budget 1").stdout

@@ -17,4 +17,14 @@ takes three steps:
 
 The other modules are tools: `source` finds a function's syntax tree, `spans` maps instructions to its nodes, and
 `values` inspects the user's objects without running their code.
+
+Runs trace the user's code and all libraries except those in `frameworks`. When a traced
+function returns, its names are looked up. A call that never ran may write if it names a function whose source may
+write, or a method of a driver or framework that is not a known read. If the lookup fails, as for a variable of the
+unreached branch, the name decides: most names count in the user's code, and names such as `save` in a library.
+Functions in the tables that the code uses count as calls. `except` blocks count only until the function has written
+something.
+
+A library's branch is left out if a setting switches it off: a constant argument, a global constant, an attribute that
+only a constructor assigns, the platform, or one of Django's settings.
 """
