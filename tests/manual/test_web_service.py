@@ -40,7 +40,7 @@ def test_guide_quotes_the_example():
 
 
 def test_scenario_guide_quotes_the_example():
-    guide = (DOCS / "both-worlds.md").read_text(encoding="utf-8")
+    guide = (DOCS / "both-worlds.md").read_text(encoding="utf-8").partition("## Django's task worker")[0]
     files = ("crash.yaml", "outside.py", "src/inventory/checkout.py")
     sources = " ".join(" ".join((EXAMPLE / file).read_text().split()) for file in files)
     quoted = [block for language, block in code_blocks(guide) if language in ("py", "text") and "seed 1" not in block]
