@@ -17,11 +17,11 @@ from palm.testbed.instances import InstanceSlot
 
 
 def describe_partial_steps(scenario: Scenario, script: Script[InstanceSlot], collector: Collector) -> list[str]:
-    performed, targets = script.intervals(), script.target_names()
+    performed, targets, affected = script.intervals(), script.target_names(), script.affected_counts()
     return [
         f"step {step.id}: {step.action_name} {omission}"
         for step in scenario.script
-        if step.id in performed
+        if step.id in performed and (affected[step.id] or not isinstance(step.action, ServiceDown))
         for omission in _omissions(step.action, targets.get(step.id, ()), scenario, collector)
     ]
 

@@ -1,8 +1,13 @@
 """A real run names the steps that it has performed only in part."""
 
+from types import SimpleNamespace
+
+import pytest
+
 from palm.cli.simulate.real import _show
 from palm.scenario.checks.verdict import Verdict
-from palm.scenario.scenario import load
+from palm.scenario.scenario import load, parse
+from palm.testbed.partial_steps import describe_partial_steps
 from palm.testbed.run import run_real
 from tests.support.real_runs import COMMAND, cheap_processes
 
@@ -59,3 +64,16 @@ def test_partial_steps_keep_the_verdict_and_get_a_note(tmp_path, capsys):
         "note    step thin: throttle limited each process separately, and not their sum",
         "note    step thin: throttle did not affect PALM's calls from the functions of plain",
     ]
+
+
+@pytest.mark.parametrize(
+    ("failed", "notes"), [(0, []), (1, ["step down: service.down reset new connections instead of refusing them"])]
+)
+def test_outage_of_a_database_gets_a_note_only_if_a_connection_failed(tmp_path, failed, notes):
+    (tmp_path / "servers.py").write_text(SERVERS)
+    text = SCENARIO.replace("world:", 'world:\n  services: {db: {url: "postgresql://db/shop"}}')
+    text = text.replace("script:", "script:\n  - {id: down, at: 1s, do: service.down, service: db, for: 1s}")
+    counts = {"down": failed}
+    script = SimpleNamespace(intervals=lambda: {"down": ()}, target_names=dict, affected_counts=lambda: counts)
+    collector = SimpleNamespace(parent_instances=set(), calling_servers=set())
+    assert describe_partial_steps(parse(text, str(tmp_path / "down.yaml")), script, collector) == notes
