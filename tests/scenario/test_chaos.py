@@ -42,6 +42,14 @@ def test_generated_faults_respect_the_budget(seed: int, at_once: int, total: int
 
 
 @given(SEEDS)
+def test_declared_services_get_no_faults_and_change_none(seed: int) -> None:
+    world = load(FOLDER.parent / "services" / "lease.yaml").world
+    chaos = Chaos(mix=dict.fromkeys(FAULT_GENERATORS, 1), until_ns=18 * 10**9)
+    assert world.services
+    assert generate_faults(chaos, world, seed) == generate_faults(chaos, replace(world, services={}), seed)
+
+
+@given(SEEDS)
 def test_spared_targets_get_no_faults_and_seeds_are_reproducible(seed: int) -> None:
     """A spared name appears neither as an instance nor as the end of a link."""
     chaos = Chaos(mix={"crash": 1, "cut": 1, "freeze": 1}, until_ns=18 * 10**9, exempt=("edge", "clean", "registry"))

@@ -117,6 +117,7 @@ class Shop(RegisteredServer):
 
     async def locked(self, _: str) -> float:
         keys.add(Singleton())
+        notes.execute("SELECT 1")  # a reopened connection is bound to no thread
         began = time.monotonic()
         async with alock:
             with lock:

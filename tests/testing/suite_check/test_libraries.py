@@ -213,6 +213,26 @@ def racing(n):
     assert found.summary.endswith("Checked 5 of 5 endpoints that wrote."), found
 
 
+def test_replay_may_use_a_connection_in_another_thread_than_the_one_that_opened_it(tmp_path):
+    views = """
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+RECORDING = os.getpid()
+
+@app.before_request
+def share_a_connection():
+    if os.getpid() != RECORDING:
+        with closing(sqlite3.connect(":memory:")) as db, ThreadPoolExecutor(1) as pool:
+            pool.submit(db.execute, "SELECT 1").result()
+"""
+
+    found = check(tmp_path, shop=SHOP + views, test_shop=SHOP_TESTS)
+
+    assert found.summary == "1 error, 0 questions. Checked 1 of 1 endpoint that wrote.", found
+    assert "ProgrammingError" not in found.output
+
+
 def test_refused_request_on_the_tests_connection_is_not_committed(tmp_path):
     """The loser of an optimistic update leaves its order to be rolled back, as closing its connection would do."""
     app = """
