@@ -61,6 +61,11 @@ class Local(NativeLocal):
             raise AttributeError(name)
 
 
+def share_locals(owner: threading.Thread, other: threading.Thread) -> None:
+    """Give two simulated threads the same attributes in all `threading.local` objects."""
+    vars(other)["_palm_locals"] = vars(owner).setdefault("_palm_locals", {})
+
+
 def values_of_current_thread() -> list[Any]:
     """Return the attributes that all `threading.local` objects have in the running simulated thread."""
     of_thread = vars(threading.current_thread()).get("_palm_locals", {})

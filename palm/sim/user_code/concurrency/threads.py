@@ -19,17 +19,20 @@ from typing import Any
 from palm.errors import HarnessError
 from palm.sim.user_code.concurrency.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess
-from palm.sim.user_code.concurrency.thread_locals import Local
+from palm.sim.user_code.concurrency.thread_locals import Local, share_locals
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import Environment, current_environment, outside_user_code
 from palm.sim.user_code.environment import thread as running
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
 from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.processes.process_state import LOOP_THREAD_ID
 from palm.sim.user_code.unsupported.refusals import FOREIGN_POOL, TEST_WAIT, WAIT
 from palm.sim.user_code.unsupported.refused_calls import refusal
 
 _STATE = "_palm_simulated"
 _SERIAL = "_palm_serial"
+_LOOP_IDENT = 1 << 32
+"""Not a serial number, because taking one would change the random numbers of the threads that start later."""
 
 
 def install(patches: Patches) -> None:
@@ -163,11 +166,23 @@ def _current_thread(real: Callable[[], threading.Thread]) -> Callable[[], thread
             return real()
         if environment.thread is not None:
             return environment.thread
-        if process.state.main_thread is None:
-            process.state.main_thread = thread_identity(process, "MainThread")
-        return process.state.main_thread
+        state = process.state
+        if state.main_thread is None:
+            state.main_thread = thread_identity(process, "MainThread")
+        if not _is_server_loop(environment):
+            return state.main_thread
+        if state.loop_thread is None:
+            state.loop_thread = _unstarted_thread("palm", _LOOP_IDENT)
+            share_locals(state.main_thread, state.loop_thread)
+        return state.loop_thread
 
     return current_thread
+
+
+def _is_server_loop(environment: Environment) -> bool:
+    """Whether this is the event loop of a PALM server, which has its own thread in production."""
+    process = current_process() if environment.native_id == LOOP_THREAD_ID else None
+    return process is not None and process.state.is_server and not process.state.is_web
 
 
 def thread_identity(process: Process, name: str) -> threading.Thread:
@@ -175,16 +190,27 @@ def thread_identity(process: Process, name: str) -> threading.Thread:
 
     `threading.local` uses the returned object to give the greenlet its own thread-local data.
     """
+    return _unstarted_thread(name, process.state.next_serial())
+
+
+def _unstarted_thread(name: str, ident: int) -> threading.Thread:
     with outside_user_code():
         thread = threading.Thread(name=name)
-    vars(thread)["_ident"] = process.state.next_serial()
+    vars(thread)["_ident"] = ident
     return thread
+
+
+def simulated_ident(environment: Environment) -> int | None:
+    """Return the running thread's `ident`, or None in the main thread."""
+    if environment.thread is not None:
+        return environment.thread.ident
+    return _LOOP_IDENT if _is_server_loop(environment) else None
 
 
 def _get_ident(real: Callable[[], int]) -> Callable[[], int]:
     def get_ident() -> int:
         environment = current_environment()
-        return real() if environment is None or environment.thread is None else environment.thread.ident or 0
+        return real() if environment is None else simulated_ident(environment) or real()
 
     return get_ident
 

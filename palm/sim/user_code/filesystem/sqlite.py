@@ -164,8 +164,6 @@ class _State:
         self.is_temporary = False
         self.opener: ServerThread | None = None
         """The thread to which the connection is bound, if any."""
-        self.is_known_shared = False
-        """Whether a search has shown that the program does not keep such a connection for each thread."""
         self.is_reported = False
         """Whether the statement that is running has been reported as an effect."""
         self.has_read = False

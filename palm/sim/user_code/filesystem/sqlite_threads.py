@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import gc
 import sqlite3
-import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import wraps
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple
@@ -20,12 +19,10 @@ from palm.sim.user_code.concurrency.thread_locals import values_of_current_threa
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.processes.process_state import LOOP_THREAD_ID, MAIN_THREAD_ID
+from palm.sim.user_code.user_files import package_of
 
 MAX_SEARCHED_OBJECTS = 10_000
 """Enough to get from an ORM's thread-local session to its connection."""
-
-MAX_OWNER_DEPTH = 4
-"""Enough to get from a connection to the table of its wrappers. Each step scans the heap."""
 
 _CODE = type, ModuleType, FunctionType, FrameType, CoroutineType, GeneratorType, AsyncGeneratorType
 
@@ -76,53 +73,30 @@ def check_thread(connection: Any) -> None:
     user = current_server_thread()
     if user is None or user.process is not opener.process or user.id == opener.id:
         return
-    # The simulator's event loop shares the main thread's identity. So a program that keeps a connection for each thread
-    # gets one for both, while production gives it two.
-    if {user.id, opener.id} == {MAIN_THREAD_ID, LOOP_THREAD_ID} and not connection._palm.is_known_shared:
-        if _is_in_thread_local(connection) or _is_stored_with_thread(connection):
-            connection._palm.opener = None
-            return
-        connection._palm.is_known_shared = True
+    # The simulator's event loop shares the main thread's `threading.local` values. So a program that keeps its
+    # connection there gets one for both threads, while production gives it two.
+    if {user.id, opener.id} == {MAIN_THREAD_ID, LOOP_THREAD_ID} and _may_be_in_thread_local(connection):
+        connection._palm.opener = None
+        return
     raise sqlite3.ProgrammingError(
         "SQLite objects created in a thread can only be used in that same thread. "
         f"The object was created in thread id {opener.id} and this is thread id {user.id}."
     )
 
 
-def _is_in_thread_local(connection: object) -> bool:
+def _may_be_in_thread_local(connection: object) -> bool:
+    """Whether a thread-local value leads to the connection, or there are too many objects to tell."""
     pending, seen = deque(values_of_current_thread()), set[int]()
-    while pending and len(seen) < MAX_SEARCHED_OBJECTS:
+    while pending:
         value = pending.popleft()
-        if value is connection:
+        if value is connection or len(seen) == MAX_SEARCHED_OBJECTS:
             return True
-        if id(value) not in seen and not issubclass(type(value), _CODE):
+        if id(value) not in seen and _holds_user_data(type(value)):
             seen.add(id(value))
             pending += [value()] if type(value) is weakref.ref else gc.get_referents(value)
     return False
 
 
-def _is_stored_with_thread(connection: object) -> bool:
-    """Whether an object that leads to the connection has the current thread or its id, as a key or an attribute."""
-    thread, ident = threading.current_thread(), threading.get_ident()
-    # These may equal an unrelated value, such as the process id, so they count only as the key that leads there.
-    keys = thread.name, thread.ident, threading.get_native_id()
-    owners: list[Any] = [connection]
-    for _ in range(MAX_OWNER_DEPTH):
-        owned = set(map(id, owners))
-        owners = [owner for owner in gc.get_referrers(*owners) if not issubclass(type(owner), _CODE)]
-        for owner in owners:
-            if issubclass(type(owner), dict) and any(id(dict.get(owner, key)) in owned for key in keys):
-                return True
-            if any(part is thread or (type(part) is int and part == ident) for part in _parts_of(owner)):
-                return True
-    return False
-
-
-def _parts_of(owner: Any) -> Iterator[object]:
-    """Yield the object's keys and values, including those inside a tuple or a weak reference."""
-    keys = list(dict.keys(owner)) if issubclass(type(owner), dict) else []
-    for part in (*keys, *gc.get_referents(owner)):
-        if type(part) is tuple:
-            yield from part
-        else:
-            yield part() if type(part) is weakref.ref else part
+def _holds_user_data(kind: type) -> bool:
+    """Code leads to all globals, and a simulated socket or lock to the whole simulation."""
+    return issubclass(kind, sqlite3.Cursor) or not (issubclass(kind, _CODE) or package_of(kind) == "palm")

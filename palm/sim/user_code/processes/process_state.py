@@ -25,6 +25,7 @@ class ProcessState:
         exit_origin: Where user code ended the process, as with `os._exit`, if it did.
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
+        loop_thread: The same for the coroutines of a PALM server.
         loop_thread_id: The native id of the thread that runs coroutines.
         last_thread_id: The highest native id that a thread has had.
         free_thread_ids: The native ids of the threads that have ended.
@@ -40,6 +41,7 @@ class ProcessState:
     exit_origin: Origin | None = None
     threads: int = 0
     main_thread: threading.Thread | None = None
+    loop_thread: threading.Thread | None = None
     loop_thread_id: int = LOOP_THREAD_ID
     last_thread_id: int = LOOP_THREAD_ID
     free_thread_ids: list[int] = field(default_factory=list)

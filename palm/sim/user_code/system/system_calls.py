@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from palm.sim.user_code.concurrency.threads import simulated_ident
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.origin import is_importing
@@ -54,7 +55,7 @@ def install(patches: Patches) -> None:
 
 def _native_id(environment: Environment) -> int:
     """Return the pid in the main thread, as Linux does, and in other threads a number above all pids."""
-    serial = 0 if environment.thread is None else environment.thread.ident or 0
+    serial = simulated_ident(environment) or 0
     return environment.pid + (serial << 22)
 
 

@@ -1,0 +1,105 @@
+"""sqlite3's thread error is raised only if a PALM server's code opens a connection and uses it in another thread.
+
+tests/conformance/worlds/ordinary.py compares the usual cases with real processes.
+"""
+
+import logging
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import httpx
+import pytest
+import redis
+
+from palm import RegisteredServer
+from palm.sim.user_code.filesystem.sqlite_threads import MAX_SEARCHED_OBJECTS
+from palm.testing import Simulation, simulate
+
+local = threading.local()
+
+
+def outcome_of(function, *args):
+    try:
+        function(*args)
+    except sqlite3.ProgrammingError:
+        return b"refused"
+    return b"allowed"
+
+
+def use_in_another_thread():
+    with closing(sqlite3.connect(":memory:")) as db, ThreadPoolExecutor(1) as pool:
+        return pool.submit(outcome_of, db.execute, "SELECT 1").result()
+
+
+def application(environ, start_response):
+    start_response("200 OK", [])
+    return [use_in_another_thread()]
+
+
+class Shop(RegisteredServer):
+    def own(self, _):
+        return use_in_another_thread()
+
+    def fake(self, _):
+        return httpx.get("http://bank/", trust_env=False).content
+
+
+def test_server_gets_the_error_but_its_fake_does_not():
+    with simulate(Shop) as sim:
+        sim.http("http://bank", application)
+        assert [sim.client().call(name, b"") for name in ("shop.own", "shop.fake")] == [b"refused", b"allowed"]
+
+
+def test_web_process_gets_no_error():
+    with Simulation() as sim:
+        assert sim.serve_web(application).client().get("/").content == b"allowed"
+
+
+def in_both_threads(get_connection):
+    """Return the outcomes of using a connection in a plain function, and then in a coroutine."""
+
+    class Both(RegisteredServer):
+        def plain(self, _):
+            return outcome_of(get_connection().execute, "SELECT 1")
+
+        async def coroutine(self, _):
+            return outcome_of(get_connection().execute, "SELECT 1")
+
+    with simulate(Both) as sim:
+        sim.redis("redis://cache:6379")
+        return [sim.client().call(name, b"") for name in ("both.plain", "both.coroutine")]
+
+
+@pytest.mark.parametrize(
+    "identify", [lambda: threading.get_ident(), lambda: threading.get_native_id(), lambda: threading.current_thread()]
+)
+def test_coroutine_gets_its_own_connection_under_a_key_made_from_the_thread(identify):
+    connections = {}
+    outcomes = in_both_threads(lambda: connections.setdefault(str(identify()), sqlite3.connect(":memory:")))
+    assert (outcomes, len(connections)) == ([b"allowed", b"allowed"], 2)
+
+
+def test_shared_connection_is_refused_whatever_else_the_thread_has():
+    kept = []
+
+    def get_connection():
+        if not kept:
+            db = sqlite3.connect(":memory:")
+            kept.extend([db, logging.makeLogRecord({"args": (db,)})])  # which has the thread's id
+            local.cache, local.lock = redis.Redis("cache"), threading.Lock()
+            local.cache.ping()
+        return kept[0]
+
+    assert in_both_threads(get_connection) == [b"allowed", b"refused"]
+
+
+@pytest.mark.parametrize("cached", [0, MAX_SEARCHED_OBJECTS])
+def test_thread_local_connection_is_allowed_beside_other_values(cached):
+    def get_connection():
+        if not hasattr(local, "cursors"):
+            local.cache, local.cursors = list(range(cached)), [sqlite3.connect(":memory:").cursor()]
+        return local.cursors[0].connection
+
+    assert in_both_threads(get_connection) == [b"allowed", b"allowed"]
