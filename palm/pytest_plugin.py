@@ -118,7 +118,7 @@ def add_suite_check_options(add_option: Callable[..., object]) -> None:
     add_option(
         "--palm-every-request",
         action="store_true",
-        help="replay every writing request within the budget, and not only the first of each kind",
+        help="replay every writing or refused request within the budget, and not only the first of each kind",
     )
     add_option("--palm-steps", action="store_true", help="show every step of the check's findings")
     add_option(

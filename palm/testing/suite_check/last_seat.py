@@ -50,10 +50,10 @@ class LastSeats:
             return None
         if request.database not in (None, winner.database):
             return None
-        return winner if _may_depend_on(winner, request) else None
+        return winner
 
 
-def _may_depend_on(winner: Request, loser: Request) -> bool:
+def may_depend_on(winner: Request, loser: Request) -> bool:
     """Whether the winner may have caused the refusal. Invalid input is refused without reading its writes."""
     if loser.has_used_cache or loser.status in _CONFLICTS or is_repetition(winner, loser):
         return True

@@ -44,6 +44,7 @@ class SuiteReport:
         self.notes = sorted({f"note: {result.reason}" for result in results if result.is_note and result.reason})
         self._writing_requests = sum(result.writing_requests for result in results)
         self._repeats = sum(result.repeats for result in results)
+        self._invalid_requests = sum(result.invalid_requests for result in results)
         results = _with_distinct_names([result for result in results if not result.is_note])
         # Sorted, so that the report does not depend on which worker was faster. One request explains more than two.
         self._results = sorted(results, key=lambda result: (len(result.endpoints), result.endpoints, result.test))
@@ -92,6 +93,9 @@ class SuiteReport:
             calls = " (including direct calls)" if any(result.is_function for result in singles) else ""
             advice = f" --palm-every-request also replays the {self._repeats} of a known kind." if self._repeats else ""
             yield f"{count} of {total}{calls} {'was' if count == 1 else 'were'} not replayed.{advice}"
+        if self._invalid_requests:
+            refusals = counted(self._invalid_requests, "refused request")
+            yield f"{refusals} looked like invalid input, which only --palm-every-request replays."
 
     def _describe_coverage(self) -> str:
         functions = {name for name, results in self._by_endpoint.items() if results[0].is_function}

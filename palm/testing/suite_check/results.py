@@ -98,6 +98,7 @@ class Result(Struct):
         is_replayed: Whether a replay has given a verdict.
         writing_requests: If this is a note without a reason, how many of the test's requests and calls wrote.
         repeats: How many of those were left out only because `--palm-every-request` was not given.
+        invalid_requests: How many of the test's refused requests were taken for invalid input, and so left out.
     """
 
     test: str
@@ -119,3 +120,4 @@ class Result(Struct):
     is_replayed: bool = False
     writing_requests: int = 0
     repeats: int = 0
+    invalid_requests: int = 0

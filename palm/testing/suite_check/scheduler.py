@@ -22,7 +22,7 @@ from palm.testing.suite_check.child import Child
 from palm.testing.suite_check.databases.postgres import PostgresCopy
 from palm.testing.suite_check.databases.rows import DatabaseCopy
 from palm.testing.suite_check.direct_calls.hooks import FunctionHooks
-from palm.testing.suite_check.last_seat import LastSeats, is_repetition, with_losers_rows
+from palm.testing.suite_check.last_seat import LastSeats, is_repetition, may_depend_on, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.recording import refreshes
 from palm.testing.suite_check.recording.clients import Clients
@@ -192,7 +192,11 @@ class Scheduler:
             request.problem = request.problem or "it failed in the test"
         if request.writes and not request.copies:  # SQLite discards a timeout or Ctrl-C that arrives in its callback
             request.problem = request.problem or "copying its database was interrupted"
-        if (winner := self._last_seats.winner_before(request)) is not None:
+        winner = self._last_seats.winner_before(request)
+        if winner is not None and not self._replays_repeats and not may_depend_on(winner, request):
+            winner = None
+            self._tally.invalid_requests += 1
+        if winner is not None:
             with self._recorder.guarded(request):
                 self._plan_last_seat(winner, request)
         if request.writes and not request.problem:

@@ -263,3 +263,12 @@ def test_race_is_found_although_the_refusal_ran_no_query(tmp_path):
     checked = check(tmp_path, show=WITHOUT_A_QUERY, test_show=WITHOUT_A_QUERY_TESTS)
     raced = re.findall(r"^error: .* in POST /(\w+)/\S+ and POST", checked.output, re.MULTILINE)
     assert sorted(raced) == ["collection", "row", "variable"], checked
+
+
+def test_refusal_that_looks_like_invalid_input_is_counted_and_replayed_on_request(tmp_path):
+    show = WITHOUT_A_QUERY.replace("409", "400")
+    tests = WITHOUT_A_QUERY_TESTS.replace('"row", "collection", ', "").replace("db.commit()", "db.commit(), db.close()")
+    usual = check(tmp_path, show=show, test_show=tests)
+    nightly = check(tmp_path, "--palm-every-request")
+    assert usual.status == 0 and "\n1 refused request looked like invalid input" in usual.output, usual
+    assert nightly.status == 1 and "invalid input" not in nightly.output, nightly
