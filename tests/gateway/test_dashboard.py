@@ -267,7 +267,7 @@ def test_instances_that_vanish_are_listed_until_the_server_has_as_many_again() -
         sim.crash("a[1]")
         dashboard.after(2)
         [problem] = dashboard.after(18)["problems"]
-        assert problem["title"] == "Server a has lost 2 instances"
+        assert problem["title"] == "Server a has lost 2 instances" and "drained while etcd" in problem["advice"]
         assert problem["cause"].count(" ago)") == 2 and problem["cause"].endswith("It had 3, and has 1 now.")
         sim.restart("a[0]")
         assert dashboard.after(5)["problems"][0]["cause"].endswith("It had 3, and has 2 now.")
