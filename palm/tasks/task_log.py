@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 
 from palm.core.text.printable import one_line
 from palm.errors import ApplicationError, HandlerFailed, JobCancelled, PalmError, format_exception_line
+from palm.runtime.logs.handler_errors import printing_handler_errors
 from palm.runtime.logs.ring import server_logger
 from palm.tasks.records import MAX_TRY_TEXT, decode_error, parse_queue
 from palm.wire.failure import shorten
@@ -30,9 +31,7 @@ INTERVAL_S = 10.0
 """A process logs `MAX_LINES` failures in this time. An expired backlog could otherwise flood the log collector."""
 
 MAX_LOGGING_S = 1.0
-"""How much of an interval the log handlers may take. One that sends mail or requests holds up the dispatcher, whose
-running tasks are taken over if it misses its heartbeats.
-"""
+"""How much of an interval the log handlers may take. One that sends mail or requests holds up the caller."""
 
 MAX_SUMMARIZED_FUNCTIONS = 5
 
@@ -74,6 +73,11 @@ class TaskLog:
             return False
         return self.logger.isEnabledFor(level)
 
+    def write(self, level: int, text: str, *arguments: object, task: str | None = None) -> None:
+        """Log a line. This never raises, because the change that the line describes has been committed."""
+        with printing_handler_errors():
+            self.logger.log(level, text, *arguments, extra=None if task is None else {"palm_task": task}, stacklevel=2)
+
     def log_failures(self, failures: Iterable[TaskFailure]) -> None:
         """Log the failures of a committed transaction, except for cancellations and application errors."""
         if not self.is_enabled_for(logging.WARNING):
@@ -84,22 +88,23 @@ class TaskLog:
                 continue
             if self._take_line():
                 began = time.monotonic()
-                self.logger.warning(
+                self.write(
+                    logging.WARNING,
                     "task %r (%s) failed after %s: %s; see `%s`",
                     failure.id,
                     failure.function,
                     "1 try" if failure.attempts == 1 else f"{failure.attempts} tries",
                     one_line(shorten(_cause(failure.id, error), MAX_TRY_TEXT)),
                     _show_command(failure),
-                    extra={"palm_task": failure.id},
+                    task=failure.id,
                 )
                 self._logging_s += time.monotonic() - began
             else:
                 self._omit(failure)
 
-    def summarize_if_due(self) -> None:
-        if self._omitted and time.monotonic() >= self._interval_ends_at:
-            self.summarize()
+    @property
+    def is_summary_due(self) -> bool:
+        return bool(self._omitted) and time.monotonic() >= self._interval_ends_at
 
     def summarize(self) -> None:
         """Log how many failures have had no line since the last summary, if any."""
@@ -108,7 +113,8 @@ class TaskLog:
             while True:
                 counts[self._omitted.popleft()] += 1
         if counts:
-            self.logger.warning(
+            self.write(
+                logging.WARNING,
                 "%d more tasks failed, beyond the limit of %d lines or %g s of logging in %g s (%s); "
                 "see `palm tasks errors`",
                 counts.total(),

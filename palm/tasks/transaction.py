@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from operator import call
-from typing import Any, Collection, Iterator, Mapping, Sequence
+from typing import Any, Callable, Collection, Iterator, Mapping, Sequence
 from zlib import crc32
 
 from palm.errors import JobCancelled, PalmError
@@ -219,7 +219,10 @@ class TaskTransaction:
 
 @contextmanager
 def task_transaction(
-    journal: Journal, namespace: str, writer: LabelledWriter | None = None
+    journal: Journal,
+    namespace: str,
+    writer: LabelledWriter | None = None,
+    run_logging: Callable[[Callable[[], None]], None] = call,
 ) -> Iterator[TaskTransaction]:
     with (writer or journal).transaction() as tx:
         tasks = TaskTransaction(tx, journal.dialect, namespace)
@@ -229,7 +232,7 @@ def task_transaction(
     if tasks.failures:
         # Django's journal joins the caller's transaction, which has yet to commit.
         on_commit = getattr(journal, "on_commit", call)
-        on_commit(partial(task_log().log_failures, tasks.failures))
+        on_commit(partial(run_logging, partial(task_log().log_failures, tasks.failures)))
 
 
 def first_column(rows: Sequence[Row]) -> list[int]:

@@ -89,6 +89,54 @@ def test_slow_log_handler_does_not_hold_up_other_tasks(sim: Simulation, caplog, 
     assert logged and summary.startswith(f"{MAX_LINES - len(logged)} more tasks failed")
 
 
+def test_log_handler_that_raises_stops_neither_worker_nor_client(sim: Simulation, caplog, monkeypatch, capsys) -> None:
+    def post_to_chat(record: logging.LogRecord) -> bool:
+        raise ConnectionError("the chat is down")
+
+    caplog.set_level(logging.DEBUG, logger="palm.tasks")
+    client = sim.client()
+    with monkeypatch.context() as patch:
+        for logger in "palm.tasks", "palm.server":
+            patch.setattr(logging.getLogger(logger), "filters", [post_to_chat])
+        client.enqueue("doomed.succeed", {}, delay=60, expires=1)
+        with pytest.raises(palm.MessageFailed, match="wrong"):
+            client.enqueue("doomed.succeed", {"wrong": 1}).result(timeout=3)
+        with pytest.raises(palm.DeadlineExpired):
+            client.enqueue("nobody.home", expires=1).result()
+        sim.run(5)
+        client.enqueue("doomed.succeed", {}).result(timeout=3)
+    assert "the chat is down" in capsys.readouterr().err
+
+
+HANGING = """
+import logging, os, time, palm
+
+class Chat(logging.Handler):
+    def emit(self, record):
+        while not os.path.exists({up!r}):
+            time.sleep(0.05)
+
+logging.getLogger("palm.tasks").addHandler(Chat())
+
+class Shop(palm.RegisteredServer):
+    def echo(self, number: int) -> int:
+        return number
+"""
+
+
+def test_log_handler_that_hangs_does_not_stop_a_real_worker(tmp_path: Path) -> None:
+    script, up, url = tmp_path / "shop.py", tmp_path / "up", f"sqlite:///{tmp_path}/journal.db"
+    script.write_text(HANGING.format(up=str(up)))
+    with forking_cluster() as real, palm.Client(journal=url) as client:
+        worker = real.serve("--journal", url, script=str(script))
+        for id in "first", "second":
+            with pytest.raises(palm.MessageFailed):
+                client.enqueue("shop.echo", [], id=id).result(timeout=30)
+        assert client.enqueue("shop.echo", 7).result(timeout=30) == b"7"
+        up.touch()
+        worker.wait_for("task 'first' (shop.echo) failed")
+
+
 @pytest.mark.parametrize("step", ["_apply", "_await_standbys"], ids=["rolled back", "reply lost"])
 def test_failure_whose_commit_raises_has_one_line(sim: Simulation, caplog, monkeypatch, step: str) -> None:
     original = getattr(SimJournal, step)

@@ -15,7 +15,7 @@ def log_started(log: TaskLog, claims: Iterable[Claim]) -> None:
         return
     for claim in claims:
         text = "task %r (%s) started after waiting %.3f s"
-        log.logger.debug(text, claim.id, _function_of(claim), _wait_s(claim), extra={"palm_task": claim.id})
+        log.write(logging.DEBUG, text, claim.id, _function_of(claim), _wait_s(claim), task=claim.id)
 
 
 def log_succeeded(log: TaskLog, outcomes: Iterable[Outcome], not_done: Collection[int], now: float) -> None:
@@ -27,7 +27,7 @@ def log_succeeded(log: TaskLog, outcomes: Iterable[Outcome], not_done: Collectio
         if isinstance(outcome, Finished) and outcome.is_final and claim.number not in not_done:
             text = "task %r (%s) succeeded in %.3f s, after waiting %.3f s"
             times = now - claim.claimed_at, _wait_s(claim)
-            log.logger.debug(text, claim.id, _function_of(claim), *times, extra={"palm_task": claim.id})
+            log.write(logging.DEBUG, text, claim.id, _function_of(claim), *times, task=claim.id)
 
 
 def _function_of(claim: Claim) -> str:

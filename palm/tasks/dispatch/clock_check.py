@@ -9,6 +9,7 @@ import logging
 import time
 
 from palm.ports.journal import Journal
+from palm.runtime.logs.handler_errors import printing_handler_errors
 
 MAX_DIFFERENCE_S = 3.0
 
@@ -29,7 +30,8 @@ class ClockCheck:
             asked_at = time.time()
             [[(database_at,)]] = journal.read([(_NOW, ())])
             # The database has read its clock at some time during the request, however slow that was.
-            self._report(journal, ahead_s=asked_at - database_at, behind_s=database_at - time.time())
+            with printing_handler_errors():
+                self._report(journal, ahead_s=asked_at - database_at, behind_s=database_at - time.time())
         self.is_due = False
 
     def _report(self, journal: Journal, ahead_s: float, behind_s: float) -> None:

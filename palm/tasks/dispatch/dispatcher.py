@@ -61,6 +61,7 @@ from palm.tasks.dispatch.inbox import Inbox
 from palm.tasks.dispatch.last_chance import LastChance
 from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
+from palm.tasks.dispatch.log_thread import LogThread
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Unstarted, fate_unknown_error
 from palm.tasks.dispatch.placement import Placement
 from palm.tasks.dispatch.probe import Findings, probe
@@ -149,6 +150,7 @@ class Dispatcher:
         """For each lane whose function no instance has: the error, and for how many seconds that has been so."""
         self._lease = Lease(self._server)
         self._clock_check = ClockCheck(instance.host.name)
+        self._log_thread = LogThread()
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer = SweepTimer()
         self._due_timer = DueTimer(self._server, self._lanes)
@@ -202,6 +204,7 @@ class Dispatcher:
         if is_connected:
             with suppress(PalmError):  # the other dispatchers will take over
                 self._shut_down()
+        self._log_thread.close()
         self._task_log.summarize()
         core.close()
         core.world.stop(self._on_stopped)
@@ -231,7 +234,10 @@ class Dispatcher:
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
         core = self._core
-        with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(core.journal, core.namespace, self._writer) as tx:
+        with (
+            journal_timeout(JOURNAL_TIMEOUT_S),
+            task_transaction(core.journal, core.namespace, self._writer, self._log_thread.run) as tx,
+        ):
             if self._unconfirmed_failures:
                 tx.adopt_failures(self._unconfirmed_failures)
             self._unconfirmed_failures = tx.failures  # the same list, which grows
@@ -266,7 +272,8 @@ class Dispatcher:
             to_settle += more_to_settle
         self._settler.work(to_settle)
         self._send_receipt()
-        self._task_log.summarize_if_due()
+        if self._task_log.is_summary_due:
+            self._log_thread.run(self._task_log.summarize)
         if is_draining:
             # A function that has timed out may never return, so the drain does not wait for it.
             is_running = len(self._held.ids) > self._local.overdue_count
