@@ -113,9 +113,10 @@ ROWS = {
 
 HEADLINES = {
     "unary_plain": "One call at a time",
-    "live_rate": "Small results with `live=True`",
+    "live_rate": "A stream of small results, `live=True`",
     "everyday_ordinary": "A million CSV rows to Parquet",
     "everyday_rpc": "The same with `direct=True`",
+    "distant_eight_slots_20ms": "Tasks of 10 ms, `concurrency=8`, database 20 ms away",
 }
 """The README's figures, with descriptions that need no neighbouring row."""
 
