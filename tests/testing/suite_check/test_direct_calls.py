@@ -404,3 +404,33 @@ def test_celery_task_has_lost_nothing_if_a_worker_would_run_it_again(tmp_path, p
         *(f"error: lost effect in {name}" for name in ("other_retries", "rejects")),
         *(f"question: lost effect in {name}" for name in ("automatic", "endless", "gives_up", "requeues")),
     ], checked
+
+
+ATTEMPTS = """
+import celery
+from database import *
+
+queue = celery.Celery(broker="memory://")
+queue.conf.update(task_acks_late=True, task_always_eager=True)
+
+def pack(self):
+    finish() if claim() else self.retry()
+
+last = queue.task(pack, name="last", bind=True, max_retries=3)
+never = queue.task(pack, name="never", bind=True, max_retries=0)
+"""
+
+ATTEMPTS_TESTS = """
+from shop import last, never
+
+def test_last():
+    last.apply(retries=3)
+
+def test_never():
+    never.delay()
+"""
+
+
+def test_celery_task_gets_no_error_because_the_test_runs_its_last_attempt(tmp_path):
+    checked = check_all(tmp_path, shop=ATTEMPTS, test_shop=ATTEMPTS_TESTS)
+    assert titles(checked) == ["error: lost effect in never", "question: lost effect in last"], checked
