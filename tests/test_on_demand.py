@@ -103,6 +103,17 @@ def test_modules_do_not_keep_the_date_classes_that_a_test_has_patched_in() -> No
     assert output_of(program) == "[]"
 
 
+def test_import_fails_plainly_while_an_upgrade_has_removed_the_files() -> None:
+    program = """
+        palm.__path__.clear()
+        try:
+            import palm.errors
+        except ModuleNotFoundError:
+            print("not found")
+    """
+    assert output_of(program) == "not found"
+
+
 def test_threads_can_use_different_names_at_once() -> None:
     program = """
         from concurrent.futures import ThreadPoolExecutor
