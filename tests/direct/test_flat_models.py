@@ -174,6 +174,17 @@ def test_results_skip_json_but_payloads_are_validated_from_it(sim, monkeypatch):
     assert pyarrow.parquet.read_table(sim.folder / "out").to_pylist() == [{"name": "Ada json", "points": 0}]
 
 
+@pytest.mark.parametrize("function", ["returns", "yields"])
+def test_columns_have_the_order_in_which_the_fields_were_assigned(sim, monkeypatch, function):
+    score = Score.model_construct(points=1.5)
+    score.name = "Ada"
+    take_fast_path(monkeypatch)
+    sim.serve(server_for(Score, [[score]]), name="shop", allow_files=[sim.folder])
+    (sim.folder / "in.csv").write_text("index\n0\n")
+    run_job(sim, "out", f"shop.{function}", "parquet")
+    assert pyarrow.parquet.read_table(sim.folder / "out").column_names == ["points", "name"]
+
+
 class Computed(Score):
     @pydantic.computed_field
     def double(self) -> float:

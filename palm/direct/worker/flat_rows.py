@@ -42,7 +42,8 @@ If the rows are held by column, `payload` is the index of a row, and the generat
 stands for them. `keep_yielded` does the same for each result of a generator. A result that fails a check may still be
 valid, so it is encoded in the ordinary way, which also words any error.
 
-The fields of a pydantic model are read from its `__dict__`, as pydantic reads them.
+The fields of a pydantic model are read from its `__dict__`, as pydantic reads them. It also writes them
+in that order, so a model is encoded if `model_construct` or an assignment has left them in another.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ def generated(payload):
         record = value
         try:
             {extractions}
-            if {checks}:
+            if {has_field_order} and {checks}:
                 kept[0] = ({values},)
                 return KEPT
         except {missing}:  # a field has been deleted
@@ -100,7 +101,7 @@ def generated(generator):
         try:
             if type(record) is Result and len(cells) < max_cells and not is_cancelled():
                 {extractions}
-                if {checks}:
+                if {has_field_order} and {checks}:
                     cells += ({values},)
                     del record  # it may refer to a buffer that the generator is about to close
                     continue
@@ -204,12 +205,14 @@ class FlatRunner:
             "decode": flat.decode,
             "encode": self._encode,
             "encode_rest": partial(_encode_rest, flat, self._encode),
+            "field_names": list(flat.result_fields),
             "is_cancelled": self._bypass.is_cancelled,
             "kept": self._kept,
             "max_cells": max_results * len(flat.result_fields),
         }
         read, missing = ("record.__dict__[{!r}]", "KeyError") if flat.result_model else ("record.{}", "AttributeError")
-        generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing)
+        in_order = "[*record.__dict__] == field_names" if flat.result_model else "True"
+        generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing, has_field_order=in_order)
         scope["keep_yielded"] = generate(_GENERATOR_SOURCE, flat.result_fields, scope)
         function = generate(_CALL_SOURCE, flat.result_fields, scope, call=call)
         options = options_of(instance.functions[self._name])
