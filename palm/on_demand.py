@@ -2,7 +2,7 @@
 
 A script that only makes calls needs about half of PALM's modules. The clients write `on_demand.Task` even in
 annotations, so that `typing.get_type_hints` can resolve them. `palm.public` imports everything at once, for the
-processes that must not import PALM's code later: servers, the gateway and simulations.
+processes that must not import PALM's code later: servers, the gateway, simulations and test suites.
 """
 
 from __future__ import annotations
@@ -93,6 +93,11 @@ _MODULE_OF = {name: module for module, names in NAMES.items() for name in names}
 
 _DATE_CLASSES = {"date": datetime.date, "datetime": datetime.datetime}
 
+_MAY_BE_PATCHED = "unittest" in sys.modules or "pytest" in sys.modules
+"""Whether this may be a test suite. A module that is imported under `mock.patch` or pyfakefs keeps the fakes, which
+breaks later tests, so the first public name imports all the others.
+"""
+
 _importing = RLock()
 """Held during an import. Two threads that enter an import cycle at different modules could otherwise get half of a
 module, and a child that is forked meanwhile would wait forever for the import to end.
@@ -103,6 +108,8 @@ os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.releas
 
 def public_value(name: str) -> Any:
     """Return the value of a name in `palm.__all__`."""
+    if _MAY_BE_PATCHED and "palm.public" not in sys.modules:
+        _import("palm.public")
     if name in _MODULE_OF:
         return getattr(sys.modules[__name__], name)
     return getattr(import_module("palm.errors"), name)
@@ -119,12 +126,13 @@ def _original_date_classes() -> Iterator[None]:
 
     freezegun causes such imports by itself: after patching, it reads every attribute of `palm`.
     """
-    current = {name: getattr(datetime, name) for name in _DATE_CLASSES}
-    vars(datetime).update(_DATE_CLASSES)
+    # Unpatched names are left alone, because another thread may patch them during the import.
+    fakes = {name: vars(datetime)[name] for name, cls in _DATE_CLASSES.items() if vars(datetime)[name] is not cls}
+    vars(datetime).update({name: _DATE_CLASSES[name] for name in fakes})
     try:
         yield
     finally:
-        vars(datetime).update(current)
+        vars(datetime).update(fakes)
 
 
 _import("palm.cli.run_server")  # it notes the working directory, before the user's script can change it

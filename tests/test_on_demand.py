@@ -90,8 +90,8 @@ def test_modules_do_not_keep_the_date_classes_that_a_test_has_patched_in() -> No
     """freezegun does this, and jobs of later tests could not write dates."""
     program = """
         import datetime, gc
-        from unittest import mock
         palm.Client
+        from unittest import mock
         fakes = {name: type("Fake", (getattr(datetime, name),), {}) for name in ("date", "datetime")}
         with mock.patch.multiple(datetime, **fakes):
             for name in dir(palm):
@@ -101,6 +101,30 @@ def test_modules_do_not_keep_the_date_classes_that_a_test_has_patched_in() -> No
         print([name for name, module in sys.modules.items() if any(vars(module) is holder for holder in holders)])
     """
     assert output_of(program) == "[]"
+
+
+@pytest.mark.parametrize("library", ["unittest", "pytest"])
+def test_first_name_leaves_nothing_to_load_under_the_patches_of_a_test(library: str) -> None:
+    """After a test had used `palm.Files` under pyfakefs, every job of the later tests failed."""
+    assert output_of(f"import {library}", "palm.Client", LOAD_THE_REST) == ""
+
+
+def test_patch_of_datetime_that_starts_during_an_import_stays() -> None:
+    """The audit hook stands for another thread."""
+    program = """
+        import datetime
+        palm.Client
+        fake = type("Fake", (datetime.date,), {})
+
+        def patch(event, arguments):
+            if event == "import" and arguments[0] == "palm.tasks.table":
+                datetime.date = fake
+
+        sys.addaudithook(patch)
+        palm.on_demand.TaskOperations
+        print(datetime.date is fake)
+    """
+    assert output_of(program) == "True"
 
 
 def test_import_fails_plainly_while_an_upgrade_has_removed_the_files() -> None:
