@@ -281,7 +281,7 @@ def _scenario_tree(
     if any(spec.start_program for spec in recording.servers):
         raise ValueError("a scenario cannot run a web application")
     if recording.has_faults_in_functions:
-        raise ValueError("a scenario cannot repeat the faults inside functions")
+        raise ValueError("it had faults inside functions, so repeat it with the steps that Hypothesis has printed")
     if not jobs:
         raise ValueError("nothing was sent")
     if any(len(job.payloads) > MAX_PAYLOADS for job in jobs):

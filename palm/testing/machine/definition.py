@@ -50,6 +50,8 @@ class Definition:
         try:
             if call.is_rpc and not isinstance(payload, Mapping):
                 raise TypeError("an rpc function needs a dict of arguments, as from st.fixed_dictionaries")
+            if not call.is_rpc and call.function.signature.payload.required is str and not isinstance(payload, str):
+                raise TypeError("the function has no @palm.rpc, so it takes one string and would get this as JSON text")
             encoded = encode_value(payload)
             call.function.check_payload(encoded, form_of_value(payload, encoded))
         except (TypeError, ValueError) as error:

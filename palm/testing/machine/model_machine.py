@@ -290,6 +290,9 @@ class ModelMachine(PalmMachine):
 
     def __check(self, sim: Simulation, history: list[Call]) -> Undecided | None:
         __tracebackhide__ = True
+        for call in history:
+            for run in call.runs:
+                run.payload = str(call)  # explanations name a run by its payload, which several functions may share
         self._palm_injector.describe_injected()
         faults_began_ns = first_fault_ns(sim.timeline)
         undisturbed = [call for call in history if call.is_closing or call.ended_ns < faults_began_ns]
@@ -315,7 +318,8 @@ class ModelMachine(PalmMachine):
         will_shrink = currently_in_test_context() and Phase.shrink in settings().phases
         if will_shrink and not self._palm_tally.has_shown_failure:
             self._palm_tally.has_shown_failure = True
-            notes.print_now(f"\n{type(self).__name__} has failed, and is shrinking this example:\n{report}\n")
+            brief = report.rpartition("\n\n")[0]  # the explanation helps only once the example is small
+            notes.print_now(f"\n{type(self).__name__} has failed, and is shrinking this example:\n{brief}\n")
         raise AssertionError(report)
 
     def __count(self, sim: Simulation, history: list[Call], undecided: Undecided | None) -> None:

@@ -13,7 +13,9 @@ PlannedCall = tuple[int, str, Any, StepFault | None]
 """A client's number, a function's name, the payload, and the fault to inject into the function."""
 
 CLIENTS = 3
-MAX_CALLS_PER_CLIENT = 4
+MAX_CALLS_WITH_FAULTS, MAX_CALLS_WITHOUT_FAULTS = 4, 10
+"""The limits for one client in one step. Calls without faults are cheap, and a race needs many pairs of them."""
+
 _HAS_FAULTS = st.sampled_from([False, True, True])
 """Whether a step's calls get their faults. An exception of a function fails an example only before its first fault."""
 
@@ -23,9 +25,15 @@ def planned_calls(
 ) -> st.SearchStrategy[list[PlannedCall]]:
     faults = st.none() | step_faults(fault_kinds)
     call = st.one_of([st.tuples(st.just(name), payload, faults) for name, payload in payloads.items()])
-    first_client = st.lists(call, min_size=1, max_size=MAX_CALLS_PER_CLIENT)
-    other_clients = [st.lists(call, max_size=MAX_CALLS_PER_CLIENT)] * (CLIENTS - 1)
-    return st.builds(_plan, st.tuples(first_client, *other_clients), _HAS_FAULTS)
+
+    # Both kinds of step generate faults, so that shrinking can turn one into the other and keep its calls.
+    def step(has_faults: bool) -> st.SearchStrategy[list[PlannedCall]]:
+        max_size = MAX_CALLS_WITH_FAULTS if has_faults and fault_kinds else MAX_CALLS_WITHOUT_FAULTS
+        first_client = st.lists(call, min_size=1, max_size=max_size)
+        other_clients = [st.lists(call, max_size=max_size)] * (CLIENTS - 1)
+        return st.builds(_plan, st.tuples(first_client, *other_clients), st.just(has_faults))
+
+    return _HAS_FAULTS.flatmap(step)
 
 
 def _plan(by_client: Sequence[list[tuple[str, Any, StepFault | None]]], has_faults: bool) -> list[PlannedCall]:

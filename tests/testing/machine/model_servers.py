@@ -113,6 +113,9 @@ class Shapes(palm.RegisteredServer):
     def untyped(self, payload):
         return payload or None
 
+    def text(self, line: str) -> str:
+        return line
+
     def typed(self, item: Item) -> Item:
         return Item(item.name.upper())
 

@@ -98,7 +98,7 @@ def test_report_has_the_finding_the_table_and_the_source_lines():
         "read()",
         "-> 1  <== WRONG",
     ]
-    assert "model_servers.py" in explanation and "ran twice" in explanation
+    assert "model_servers.py" in explanation and "`write(value=1)` ran twice" in explanation
 
 
 def test_closing_calls_read_first_and_reach_every_instance():
@@ -249,6 +249,14 @@ def test_only_the_selected_faults_happen(attributes, absent):
         ({"calls": {"watch": st.just({})}}, "streams its results"),
         ({"calls": {"write": st.integers()}}, "needs a dict of arguments"),
         ({"calls": {"write": st.just({"valeu": 1})}}, "there is no parameter 'valeu'"),
+        (
+            {
+                "server": servers.Shapes,
+                "model": type("Echo", (), {"text": print}),
+                "calls": {"text": st.just({"a": 1})},
+            },
+            "takes one string",
+        ),
         ({"model": Register()}, "model must be a class"),
         ({"model": Unique}, "the model Unique has no method 'write'"),
         ({"faults": ["kil"]}, r"unknown name 'kil' \(did you mean 'kill'\?\)"),
