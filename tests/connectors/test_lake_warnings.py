@@ -43,7 +43,7 @@ def backfill_with_waiting_file(lake, rows=((2, 7),)):
 
 
 def test_guide_gets_only_the_warning_that_it_announces(caplog):
-    test_docs.test_examples_return_the_values_in_their_comments("nightly-jobs", caplog)
+    test_docs.test_examples_return_the_values_in_their_comments("file-jobs", caplog)
     [record] = caplog.records
     assert record.name == "palm.client.data"
     assert record.getMessage().startswith("job 'silver': the job 'sales-correction-2' has replaced day=2026-12-30 in ")
