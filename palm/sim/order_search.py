@@ -38,14 +38,21 @@ def find_order(
     start: State,
     apply: Callable[[State, AnyOperation], State | None],
     steps: int,
+    *,
+    defers_unanswered: bool = False,
 ) -> SearchResult[AnyOperation]:
     """Decide whether the operations are linearizable, with about `steps` calls of `apply`.
 
     `apply` returns the state after an operation, or None if the operation cannot give its result in the given state.
     Operations whose times touch count as overlapping.
+
+    Operations are tried in the order of their calls, which explains a long valid history soonest. If the search
+    `defers_unanswered` ones until nothing else fits, it refutes a short history far sooner instead.
     """
     # A set of operations is a bit mask. In this order, the lowest missing bit is the next operation to return.
-    ordered = sorted(operations, key=lambda one: (inf if one.returned is None else one.returned, one.called))
+    numbered = sorted(enumerate(operations), key=lambda item: inf if item[1].returned is None else item[1].returned)
+    ordered = [operation for _, operation in numbered]
+    call_order = [(operation.called, number) for number, operation in numbered]
     called_before = _called_before_each_return(ordered)
     required = (1 << len(called_before)) - 1
     visited = set[tuple[int, State]]()
@@ -55,13 +62,15 @@ def find_order(
         if (done, state) in visited:
             return False
         visited.add((done, state))
+        if not defers_unanswered:
+            return True
         # Getting here with fewer operations of unknown outcome has left more choices, so that visit covers this one.
         first = first_visits.setdefault((done & required, state), done)
         return first == done or first & done != first
 
     def extend(done: int, state: State, candidates: int) -> Iterator[tuple[int, State, AnyOperation]]:
         nonlocal steps
-        for index in _indexes_in(candidates):
+        for index in sorted(_indexes_in(candidates), key=call_order.__getitem__):
             steps -= 1
             after = apply(state, ordered[index])
             if after is not None and is_new(done | 1 << index, after):
@@ -69,8 +78,9 @@ def find_order(
 
     def successors(done: int, state: State) -> Iterator[tuple[int, State, AnyOperation]]:
         candidates = called_before[_lowest_index(~done)] & ~done
-        yield from extend(done, state, candidates & required)
-        yield from list(extend(done, state, candidates & ~required))  # visit each alone before any combination
+        deferred = candidates & ~required if defers_unanswered else 0
+        yield from extend(done, state, candidates & ~deferred)
+        yield from list(extend(done, state, deferred))  # visit each alone before any combination
 
     if not required:
         return SearchResult(True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import permutations
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -176,7 +177,14 @@ def test_undecided_key_is_not_hidden_by_one_that_holds() -> None:
     assert linearizable([*many, make_operation("get", b"", b"none", 101, 102), other_key], 1_000)[:2] == (None, "k")
 
 
-def test_many_writes_of_unknown_outcome_are_decided() -> None:
-    """Each is overwritten by the next, so the search need not try their subsets."""
-    lost = [make_operation("set", b"%d" % n, None, n, None) for n in range(20)]
-    assert linearizable([*lost, make_operation("get", b"", b"none", 101, 102)]).holds is False
+def test_long_valid_history_with_unanswered_operations_needs_few_steps() -> None:
+    """Each operation overlaps its neighbours, and takes effect in the order of the calls."""
+    random, value, history = Random(1), None, []
+    for number in range(2_000):
+        returned = None if random.random() < 0.05 else number + random.randint(1, 4)
+        if random.random() < 0.5:
+            value = b"%d" % random.randint(1, 5)
+            history.append(make_operation("set", value, None, number, returned))
+        else:
+            history.append(make_operation("get", b"", value, number, returned))
+    assert linearizable(history, steps=4_000)
