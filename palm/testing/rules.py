@@ -9,7 +9,7 @@ from palm.client.client import Client
 from palm.core.route import RouteText
 from palm.errors import ApplicationError, HandlerFailed, PalmError
 from palm.messaging.jobs.job import Job, runner_of
-from palm.messaging.jobs.result_buffer import Chunk, endings_of
+from palm.messaging.jobs.result_buffer import Chunk, ReducedIndexes, endings_of
 from palm.sim.host import Host
 from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
@@ -33,7 +33,9 @@ class Sent:
     answers: dict[int, ApplicationError] = field(default_factory=dict, compare=False)
     """The application errors that `results` has skipped so far, by the index of their payload."""
     endings: dict[int, Ending] = field(default_factory=dict, compare=False)
-    """The messages that have ended so far, by the index of their payload. It is empty if the route has a reduction."""
+    """The messages that have ended so far, by the index of their payload. With a reduction, only those that failed."""
+    drained: list[bytes] = field(default_factory=list, compare=False)
+    """A copy of the results that `drain` has returned."""
 
 
 def send(client: Client, route: RouteText, payloads: Sequence[Any], headers: Mapping[str, str] | None = None) -> Sent:
@@ -60,11 +62,12 @@ def _record_endings(job: Job) -> dict[int, Ending]:
     put = runner.buffer.put
 
     def record_and_put(chunk: Chunk, in_order: bool = True) -> bool:
-        if runner.engine is not None and not runner.reduces:
+        if runner.engine is not None and not isinstance(chunk[0], ReducedIndexes):
             now = cast(Host, runner.engine.host).kernel.now
             for sequence, ending in zip(chunk[0], endings_of(chunk, runner.route), strict=True):
                 if isinstance(ending, PalmError):
                     endings[sequence] = Ending((), ending, now)
+                if isinstance(ending, PalmError) or runner.reduces:
                     continue
                 results = (ending,) if isinstance(ending, bytes) else ending
                 if runner.decoder is not None:
@@ -109,7 +112,9 @@ def advance(sim: Simulation, seconds: float) -> None:
 
 def drain(sim: Simulation, sent: Sequence[Sent]) -> list[list[bytes]]:
     """Wait for every job to end, and return each job's results in order of arrival."""
-    return [list(job.results) for job in sent]
+    for job in sent:
+        job.drained[:] = job.results
+    return [list(job.drained) for job in sent]
 
 
 def ledger_is_exact(sent: Sequence[Sent]) -> None:

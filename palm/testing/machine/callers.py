@@ -14,17 +14,15 @@ from palm.testing.machine.history import Call
 from palm.testing.machine.step_faults import StepFault, StepInjector
 from palm.testing.simulate import Simulation
 
-TIMEOUT_S = 30.0
-"""The timeout of a call. It is longer than PALM's recovery from any one fault, and shorter than the longest delay."""
-
 
 class Callers:
-    def __init__(self, sim: Simulation, server: str, kind: str, injector: StepInjector) -> None:
+    def __init__(self, sim: Simulation, server: str, kind: str, injector: StepInjector, timeout_s: float) -> None:
         self.history: list[Call] = []
         self._sim = sim
         self._server = server
         self._chooses_instances = kind not in SELF_ROUTING_KINDS
         self._injector = injector
+        self._timeout_s = timeout_s
         self._positions = count(1)
         self._latest: dict[int, asyncio.Task[None]] = {}
         self._clients: dict[int, AsyncClient] = {}
@@ -32,7 +30,7 @@ class Callers:
     def start(self, calls: Sequence[tuple[Call, StepFault | None]], headers: Mapping[str, str] | None) -> None:
         """Queue the calls behind their clients' earlier ones, without waiting for them."""
         for number in sorted({call.client for call, _ in calls}.difference(self._clients)):
-            self._clients[number] = self._sim.async_client(timeout=TIMEOUT_S)
+            self._clients[number] = self._sim.async_client(timeout=self._timeout_s)
             self._sim.complete(self._clients[number].connect())
 
         async def create_tasks() -> None:

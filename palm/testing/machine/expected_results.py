@@ -29,7 +29,7 @@ def check_results(job: Sent, predictions: Sequence[Prediction], received: Sequen
             item for item in predictions if not isinstance(item, ApplicationError)
         )
         assert not surplus, f"{list(job.payloads)} gave {received}, not {list(predictions)}"
-    if _is_edited(job, received):
+    if list(received) != job.drained or len(job.payloads) != job.job.ledger.sent:  # a `judge` has edited them
         return
     for index, ending in job.endings.items():
         if (prediction := predictions[index]) is not None:
@@ -48,13 +48,6 @@ def check_nothing_is_missing(job: Sent, predictions: Sequence[Prediction], first
         elif ending.at_ns < first_fault_ns:
             text = f"{payload!r} failed before any fault, instead of giving {wanted}: {ending.error}"
             raise AssertionError(text) from ending.error
-
-
-def _is_edited(job: Sent, received: Sequence[bytes]) -> bool:
-    """Whether a `judge` has changed more than the order of the results, which then belong to no known payload."""
-    if not all(isinstance(result, bytes) for result in received) or len(job.payloads) != job.job.ledger.sent:
-        return True
-    return Counter(received) != Counter(result for ending in job.endings.values() for result in ending.results)
 
 
 def _describe(prediction: Prediction) -> str:

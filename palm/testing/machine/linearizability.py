@@ -9,6 +9,7 @@ from typing import NamedTuple
 from palm.sim.order_search import find_order
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.model import Model
+from palm.testing.machine.snapshots import Snapshot
 
 STEPS = 30_000
 """The limit of one search, which is a few seconds for a small model. Most histories need fewer than a hundred steps."""
@@ -70,7 +71,10 @@ def _effective_calls(history: Sequence[Call], repeats: Collection[str]) -> list[
 
 
 def _holds(model: Model, calls: Sequence[Call], steps: int) -> bool | None:
-    return find_order(calls, model.start, lambda state, call: model.apply(state, call).state, steps).holds
+    def apply(state: Snapshot, call: Call) -> Snapshot | None:
+        return model.apply(state, call).state
+
+    return find_order(calls, model.start, apply, steps, defers_unanswered=True).holds
 
 
 def _needs_lost_answer(model: Model, calls: Sequence[Call]) -> bool:
@@ -81,7 +85,7 @@ def _needs_lost_answer(model: Model, calls: Sequence[Call]) -> bool:
     stuck, accepting = set[Call](), set[str]()
     for (state, call), transition in model.transitions.items():
         if transition.needs_lost_answer:
-            if call.returned is not None or state.has_lost_answer:
+            if call.returned is not None or state.lost_answers:
                 return True
             stuck.add(call)
         elif call.returned is None and transition.state not in (None, state):

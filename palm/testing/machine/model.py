@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections import defaultdict
 from collections.abc import Iterable
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ from palm.core.application_errors import label_of
 from palm.errors import ApplicationError, BadRequest, did_you_mean
 from palm.payloads.codecs import BadPayload, describe_hint
 from palm.runtime.user_code.declarations.introspection import cached_codec
+from palm.testing.isolation.module_source import source_of
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.snapshots import LostAnswer, Snapshot
 
@@ -42,12 +42,35 @@ def check_model(kind: type, functions: Iterable[str]) -> None:
             raise BadRequest(f"the model {kind.__name__} has no method {name!r}{did_you_mean(name, public)}")
         if inspect.iscoroutinefunction(method):
             raise BadRequest(f"the model's method {kind.__name__}.{name} is async, but a model is sequential: use def")
-    for name, value in inspect.getmembers(kind):
-        if not name.startswith("__") and _is_mutable(value):
-            raise BadRequest(
-                f"the model's class attribute {kind.__name__}.{name} is mutable, so all copies of the model would "
-                "share it: create it in __init__"
-            )
+    for name, value in _class_attributes(kind).items():
+        if _is_mutable(value):
+            raise _shared_attribute_error(kind, name)
+
+
+def _class_attributes(kind: type) -> dict[str, object]:
+    """Return the attributes that the user has defined, and not a library such as pydantic."""
+    own = [kind, *(base for base in kind.__mro__[1:] if source_of(base.__module__))]
+    inherited = {name for base in kind.__mro__ if base not in own for name in vars(base)}
+    attributes = {name: value for base in reversed(own) for name, value in vars(base).items()}
+    return {name: value for name, value in attributes.items() if not name.startswith("__") and name not in inherited}
+
+
+def _shared_attribute_error(kind: type, name: str) -> BadRequest:
+    return BadRequest(
+        f"the model's class attribute {kind.__name__}.{name} is mutable, so all copies of the model would share it: "
+        "create it in __init__"
+    )
+
+
+def _snapshot_or_none(value: object) -> Snapshot | None:
+    try:
+        return Snapshot.of(value)
+    except Exception:  # a `__reduce__` can raise anything, and a property has none
+        return None
+
+
+def _fingerprint(transition: Transition) -> Snapshot | None:
+    return _snapshot_or_none([label_of(one) if isinstance(one, Exception) else one for one in transition.prediction])
 
 
 def _is_mutable(value: object) -> bool:
@@ -67,12 +90,13 @@ class Model:
     """
 
     def __init__(self, kind: type) -> None:
-        self._name = kind.__name__
+        self._kind, self._name = kind, kind.__name__
         try:
             model = kind()
         except Exception as error:  # the user's code, raised again with the cause
             raise BadRequest(f"the model has a bug: {self._name}() raised {error!r}") from error
-        self._lost = defaultdict[Call, LostAnswer](LostAnswer)
+        self._lost = dict[Call, LostAnswer]()
+        self._class_state = {name: _snapshot_or_none(value) for name, value in _class_attributes(kind).items()}
         self.start = self._snapshot(model)
         self.transitions: dict[tuple[Snapshot, Call], Transition] = {}
 
@@ -83,9 +107,12 @@ class Model:
 
     def check_determinism(self) -> None:
         """Raise `BadRequest` if a transition is different now, as it is for a model that keeps state in a global."""
+        for name, value in _class_attributes(self._kind).items():
+            if _snapshot_or_none(value) != self._class_state.get(name):
+                raise _shared_attribute_error(self._kind, name)
         for (state, call), first in reversed(self.transitions.items()):
             again = self._run(state, call)
-            if (first.state is None) != (again.state is None):
+            if (first.state is None) != (again.state is None) or _fingerprint(first) != _fingerprint(again):
                 raise BadRequest(
                     f"the model has a bug: {self._name}.{call} gave two different answers in the same state. Keep all "
                     "its state in attributes of self, and do not use the time or random numbers"
@@ -95,6 +122,15 @@ class Model:
         return sum(self.apply(state, call).state not in (None, state) for state in states)
 
     def _run(self, state: Snapshot, call: Call) -> Transition:
+        for lost in state.lost_answers:
+            lost._comparisons = 0
+        transition = self._call_method(state, call)
+        # Another function may have looked a lost answer up, by an id for example, which leaves no trace. A function
+        # that only checks that its own answers differ needs none of them.
+        may_need_one = any(lost._comparisons or lost._function != call.function.name for lost in state.lost_answers)
+        return Transition(None, needs_lost_answer=True) if transition.state is None and may_need_one else transition
+
+    def _call_method(self, state: Snapshot, call: Call) -> Transition:
         model = state.restore()
         before = self._snapshot(model)  # a copy's pickle can differ from the original's
         method = getattr(model, call.function.name)
@@ -102,7 +138,11 @@ class Model:
         arguments, keywords = ((), dict(payload)) if call.is_rpc else ((payload,), {})
         judges = "result" in list(inspect.signature(method).parameters)[len(arguments) :] and "result" not in keywords
         if judges:
-            keywords["result"] = self._lost[call] if call.returned is None else self._snapshot(call.answer).restore()
+            keywords["result"] = (
+                self._lost.setdefault(call, LostAnswer(call.function.name))
+                if call.returned is None
+                else self._snapshot(call.answer).restore()
+            )
         try:
             prediction = method(*arguments, **keywords)
         except ApplicationError as answer:
@@ -112,13 +152,13 @@ class Model:
         after = self._snapshot(model)
         after = state if after == before else after
         if judges and not isinstance(prediction, ApplicationError):
-            return self._accept_judged(prediction, state, after, call)
+            return self._accept_judged(prediction, keywords["result"], state, after, call)
         if call.returned is None:
             return Transition(after)
         try:
             is_right = _is_answer_of(call, prediction)
         except (TypeError, ValueError, BadPayload) as error:
-            if state.has_lost_answer:
+            if state.lost_answers:
                 return Transition(None, needs_lost_answer=True)
             raise BadRequest(
                 f"the model has a bug: {self._name}.{call} returned {describe(prediction)}, but the server's function "
@@ -127,26 +167,29 @@ class Model:
         return Transition(after if is_right else None, (prediction,))
 
     def _explain_error(self, error: Exception, state: Snapshot, call: Call, judges: bool) -> Transition:
-        line = traceback.extract_tb(error.__traceback__)[-1].line
-        is_models_own = error.__traceback__ is not None and error.__traceback__.tb_next is not None
-        if judges and is_models_own:
+        frames = traceback.extract_tb(error.__traceback__)[1:]  # there are none if the arguments do not fit
+        if judges and frames:
             if call.returned is None:
                 return Transition(None, needs_lost_answer=True)
-            # A method that compares results, as in `result > self.last`, fails in other ways for an exception.
-            if isinstance(error, AssertionError) or isinstance(call.answer, ApplicationError):
-                return Transition(None, objection=f"`{line}` fails")
-        if state.has_lost_answer:
+            if isinstance(error, AssertionError):
+                return Transition(None, objection=f"`{frames[-1].line}` fails")
+            if isinstance(call.answer, ApplicationError):  # which `result > self.last` rejects with a TypeError
+                return Transition(None, objection=f"`{frames[0].line}` raises {error!r}")
+        if state.lost_answers:
             return Transition(None, needs_lost_answer=True)
         raise BadRequest(
             f"the model has a bug: {self._name}.{call} raised {error!r}. A model gets the calls in many orders. It may "
             "raise only an ApplicationError, or fail an assertion if it has a parameter `result` after the payload"
         ) from error
 
-    def _accept_judged(self, returned: object, before: Snapshot, after: Snapshot, call: Call) -> Transition:
-        if isinstance(returned, bool) and call.returned is not None and returned is not call.answer:
+    def _accept_judged(
+        self, returned: object, result: object, before: Snapshot, after: Snapshot, call: Call
+    ) -> Transition:
+        is_echo = returned is result or (type(returned) is type(result) and _is_equal(returned, result))
+        if returned is not None and call.returned is not None and not is_echo:
             raise BadRequest(
-                f"the model has a bug: {self._name}.{call} returned {returned}, but a method with a parameter `result` "
-                "judges it with assert"
+                f"the model has a bug: {self._name}.{call} returned {describe(returned)}, but a method with a "
+                "parameter `result` judges it with assert"
             )
         # Otherwise `assert result not in self.seen` would take every refusal for a success.
         if isinstance(call.answer, ApplicationError) and after != before:

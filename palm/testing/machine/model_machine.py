@@ -72,6 +72,7 @@ class ModelMachine(PalmMachine):
         repeats: The names of the functions that may take effect again when PALM runs them again for the same call.
         may_raise: The classes of the exceptions that a function may raise without a fault, such as a deadlock. Any
             other fails the test, unless it is an `ApplicationError`, or comes after a fault and before the final calls.
+        timeout_s: The timeout of each call, in simulated seconds. Defaults to 30.
 
     Example:
         class Register:
@@ -99,6 +100,7 @@ class ModelMachine(PalmMachine):
     faults: ClassVar[Collection[str]] = ("kill", "pause", "delay", "cut")
     repeats: ClassVar[Collection[str]] = ()
     may_raise: ClassVar[Collection[type[BaseException] | str]] = ()
+    timeout_s: ClassVar[float] = 30.0  # longer than PALM's recovery from one fault, shorter than the longest delay
     durable = True  # no model survives the loss of its store
 
     # The messages of a job would be missing from the history.
@@ -221,7 +223,7 @@ class ModelMachine(PalmMachine):
             self.__definition.check_services(self._sim.services.names)
         self._palm_injector.slows_writes = True
         name, kind = self._sim.instance(self.names[0]).server, getattr(type(self).server, "kind", "")
-        self.__callers = Callers(self._sim, name, kind, self._palm_injector)
+        self.__callers = Callers(self._sim, name, kind, self._palm_injector, self.timeout_s)
 
     def __start_calls(self, planned: Sequence[tuple[Call, StepFault | None]]) -> None:
         assert self.__callers is not None, "rules run after `begin`"
@@ -270,7 +272,9 @@ class ModelMachine(PalmMachine):
     def __recover(self, sim: Simulation, callers: Callers) -> None:
         """End all faults, including those of the user's own rules, and let the interrupted functions finish."""
         sim.script.heal()
-        self._palm_undo_faults(sim)
+        for instance in sim.cluster.all_instances:
+            if not instance.is_up and instance.index < sim.cluster.sizes[instance.server]:
+                sim.restart(instance.name)
         clocks = [instance.host.clock for instance in sim.cluster.all_instances if instance.host is not None]
         latest = max(clock.wall_offset for clock in clocks)
         for clock in clocks:

@@ -41,7 +41,7 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
 
 
 def describe_error(call: Call, history: Sequence[Call], timeline: Timeline) -> str:
-    when = "after all faults had ended" if call.is_closing and _has_fault(timeline) else "before any fault"
+    when = "ten seconds after all faults had ended" if call.is_closing and _has_fault(timeline) else "before any fault"
     lines = [f"{call} failed {when}: {call.error}"]
     if isinstance(call.error, HandlerFailed):
         lines.append("If that is an answer, raise an ApplicationError. If it may happen, add its class to `may_raise`.")

@@ -16,6 +16,16 @@ from typing import Any, NamedTuple
 class LostAnswer:
     """The `result` that a model's method gets for a call whose answer never arrived. It is equal only to itself."""
 
+    def __init__(self, function: str = "") -> None:
+        self._function = function
+        self._comparisons = 0
+
+    def __eq__(self, other: object) -> bool:
+        self._comparisons += 1
+        return self is other
+
+    __hash__ = object.__hash__
+
     def __repr__(self) -> str:
         return "<lost answer>"
 
@@ -38,8 +48,8 @@ class Snapshot(NamedTuple):
         return _Unpickler(self).load()
 
     @property
-    def has_lost_answer(self) -> bool:
-        return any(isinstance(item, LostAnswer) for item in self.shared)
+    def lost_answers(self) -> list[LostAnswer]:
+        return [item for item in self.shared if isinstance(item, LostAnswer)]
 
 
 class _Pickler(pickle.Pickler):

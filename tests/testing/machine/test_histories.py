@@ -10,6 +10,7 @@ from itertools import combinations, permutations
 from typing import Any
 
 import numpy as np
+import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -163,6 +164,10 @@ def test_verdict_and_report_agree_with_brute_force(history, repeats):
     if has_order(calls):
         assert verdict is None
         return
+    if verdict is NEEDS_LOST_ANSWER:
+        # Limit in docs/property-tests.md: "Otherwise a history that might depend on the value is left undecided."
+        assert any(one.function.name == "issue" and one.returned is None for one in calls)
+        return
     answered = sorted((one for one in history if one.returned), key=lambda one: one.returned)
     culprit = next(one for one in answered if not has_order(until(one, calls)))
     assert verdict.call is culprit
@@ -179,6 +184,29 @@ def test_history_with_too_many_orders_is_undecided(monkeypatch):
     monkeypatch.setattr("palm.testing.machine.linearizability.STEPS", 500)
     pushes = [call("push", n + 1, 50 + n, payload={"value": n}) for n in range(9)]
     assert judge(Queue, [*pushes, call("items", 100, 101, [])]) is TOO_LARGE
+
+
+def test_many_lost_writes_that_overwrite_each_other_are_decided():
+    class Last:
+        value = 0
+
+        def push(self, value):
+            self.value = value
+
+        def pop(self):
+            return self.value
+
+    lost = [call("push", n, None, payload={"value": n}) for n in range(1, 21)]
+    assert isinstance(judge(Last, [*lost, call("pop", 100, 101, -1)]), Violation)
+
+
+def test_model_may_be_a_pydantic_model():
+    class Stack(pydantic.BaseModel):
+        values: list[int] = []
+        push, items = Queue.push, Queue.items
+
+    check_model(Stack, ["push", "items"])
+    assert judge(Stack, in_turn(PUSH, ("items", [1]))) is None
 
 
 # -- methods that judge -----------------------------------------------------------------------------------------------
@@ -213,6 +241,24 @@ class Moody(Rising):
             super().issue(result)
 
 
+class Catalog(Queue):
+    """Looks its issued ids up, which it cannot do for one that was lost."""
+
+    def report(self, result):
+        return int(result in self.issued)
+
+
+class Once:
+    id = None
+
+    def issue(self, result):
+        assert self.id in (None, result)
+        self.id = result
+
+    def items(self):
+        return [] if self.id is None else [1]
+
+
 PUSH = "push", None, {"value": 1}
 
 
@@ -225,6 +271,9 @@ PUSH = "push", None, {"value": 1}
         (Rising, [("issue", 2), ("issue", 1)], Violation),
         (Rising, [("issue", 2), ("issue", 1), ("issue", ...)], Violation),
         (Bag, [PUSH, ("pop", ...), ("items", [])], NEEDS_LOST_ANSWER),
+        (Catalog, [("issue", ...), ("report", 1, {"result": 7})], NEEDS_LOST_ANSWER),
+        (Catalog, [("issue", 6), ("report", 1, {"result": 7})], Violation),
+        (Once, [("issue", ...), ("items", [1]), ("issue", 7)], NEEDS_LOST_ANSWER),
         (Gate, [PUSH, ("issue", Empty())], None),
         (Gate, [("issue", Empty())], Violation),
         (Rising, [("issue", Empty())], Violation),
@@ -315,6 +364,10 @@ SHARED: list[Any] = []
         ({"__init__": lambda self, size: None}, r"Broken\(\) raised TypeError"),
         ({"__init__": lambda self: setattr(self, "lock", threading.Lock())}, "must be copied"),
         ({"pop": lambda self: SHARED.append(0) or len(SHARED)}, "two different answers"),
+        ({"pop": lambda self, result: 7}, "judges it with assert"),
+        ({"pop": lambda self: SHARED.append(0) or 1 + len(SHARED)}, "two different answers"),
+        ({"box": Point(0), "pop": lambda self: 1}, "Broken.box is mutable"),
+        ({"box": Once(), "pop": lambda self: self.box.issue(1) or 1}, "Broken.box is mutable"),
         ({"values": []}, "Broken.values is mutable"),
         ({"table": np.zeros(2)}, "Broken.table is mutable"),
         ({"pop": None}, "has no method 'pop'"),

@@ -130,7 +130,7 @@ def test_enough_examples_begin_without_faults_to_find_an_exception_of_a_race():
 
 
 def test_exception_in_a_closing_call_fails():
-    with pytest.raises(AssertionError, match=r"read\(\) failed after all faults had ended"):
+    with pytest.raises(AssertionError, match=r"read\(\) failed ten seconds after all faults had ended"):
         run(machine_with(server=servers.PoisonedKv), [write(1, fault=("kill", 0, 2))])
 
 
@@ -154,6 +154,20 @@ def test_headers_instances_and_own_rules_work():
     assert len(state.names) == 3
     with pytest.raises(AssertionError, match=r"write\(value=1\) gave Locked \(status 423\).*\nThe model allows None"):
         run(machine_with(server=servers.LockedKv), [write(1)])
+
+
+def test_slow_server_needs_a_longer_timeout():
+    with pytest.raises(AssertionError, match="failed before any fault"):
+        run(machine_with(service_s=31), [write(1)], closing={})
+    run(machine_with(service_s=31, timeout_s=60), [write(1)], closing={})
+
+
+def test_other_server_that_a_rule_has_killed_is_restarted():
+    def judge(self, sent, results):
+        assert self.client.call("numbers.right", 1, timeout=5) == b"10"
+
+    machine = machine_with(palm_setup=lambda _, sim: sim.serve(servers.Numbers), judge=judge)
+    run(machine, [write(1)], lambda state: state.sim.crash("numbers[0]"))
 
 
 def test_payloads_and_results_follow_the_hints():

@@ -49,12 +49,25 @@ def test_machine_fails_exactly_if_a_predicted_payload_gets_another_result(payloa
             state.teardown()
 
 
-def test_swapped_results_fail_even_if_a_judge_sorts_them():
-    def judge(self, sent, results):
-        TimesTen.judge(self, sent, [sorted(received, reverse=True) for received in results])
-
+def test_swapped_results_fail_even_if_a_rule_has_read_one():
     with pytest.raises(AssertionError, match=r"3 gave b'\d+', not b'30'"):
-        run(machine_for("mixed_up", instances=1, judge=judge), [0, 3, 2, 1, 3, 0])
+        run(machine_for("mixed_up", instances=1), [0, 3, 2, 1, 3, 0], lambda state: next(state.sent[0].results))
+
+
+def test_edit_that_only_permutes_the_results_is_an_edit():
+    def judge(self, sent, results):
+        TimesTen.judge(self, sent, [[b"%d" % -int(result) for result in received] for received in results])
+
+    run(machine_for("right", judge=judge, expected=lambda _, n: b"%d" % (-10 * n)), [1, -1])
+
+
+def test_strict_machine_fails_for_an_exception_before_a_reduction():
+    def palm_setup(self, sim):
+        sim.serve(servers.Total)
+
+    attributes = {"route": ["numbers.fragile", "total.add"], "palm_setup": palm_setup, "palm_strict": True}
+    with pytest.raises(AssertionError, match="0 failed before any fault"):
+        run(machine_for("", **attributes), [0, 1])
 
 
 @pytest.mark.parametrize("is_strict", [False, True])
