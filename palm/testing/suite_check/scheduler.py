@@ -6,6 +6,7 @@ application, so only the first of each `Request.kind` is checked, unless the use
 
 from __future__ import annotations
 
+import itertools
 import sys
 from collections import Counter
 from contextlib import suppress
@@ -115,6 +116,7 @@ class Scheduler:
         self._noted: set[tuple[str, str]] = set()
         self._failures = Counter[tuple[str, str]]()
         self._endpoints_by_insert: dict[tuple[str, int], set[str]] = {}
+        self._repeat_numbers = itertools.count()
         self._warm_module_count = 0
         self._spent_share = 0.0
         self._tally = _new_tally()
@@ -307,7 +309,7 @@ class Scheduler:
         # Version 0.13 counted a write to the cache as checked, so a suite that has no others must keep passing.
         result.is_skipped = reason == ONLY_CACHE
         if is_repeat:  # the replay of another request does not make up for this one
-            result.request_kind += f" in {self._test}"
+            result.request_kind += f" in {self._test}, number {next(self._repeat_numbers)}"
         if last.delivery is not None:
             result.is_function, result.is_only_overlapped = True, not last.delivery.is_redelivered
         return result

@@ -44,6 +44,16 @@ def test_every_request_stays_within_the_budget_and_says_what_is_left(tmp_path):
     assert "\n2 of 3 writing requests were not replayed.\n" in found.output
 
 
+def test_every_request_says_that_one_test_has_exceeded_the_limit(tmp_path):
+    conftest = "from palm.testing.suite_check import scheduler\nscheduler.MAX_REPEATS = 1"
+    tests = TESTS.format(counts=[9]).replace("    assert", "    for _ in range(3):\n        assert")
+
+    found = check(tmp_path, "--palm-every-request", conftest=conftest, shop=COMPUTED, test_shop=tests)
+
+    assert "partly checked: POST /stock/<item>/take: only a test's last 1 are replayed" in found.output, found
+    assert "\n1 of 3 writing requests was not replayed.\n" in found.output
+
+
 def test_accepting_all_covers_the_outcome_that_another_order_shows(tmp_path):
     first = check(tmp_path, "--palm-accept-all", shop=GUARDED, test_shop=TESTS.format(counts=[5, 1]))
     moved_and_reversed = check(tmp_path, shop=f"\n\n{GUARDED}", test_shop=TESTS.format(counts=(1, 5, 6)))
