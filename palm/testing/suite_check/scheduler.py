@@ -22,6 +22,7 @@ from palm.sim.user_code.patching.imports import when_imported
 from palm.testing.suite_check.child import Child
 from palm.testing.suite_check.databases.postgres import PostgresCopy
 from palm.testing.suite_check.databases.rows import DatabaseCopy
+from palm.testing.suite_check.direct_calls import static_methods
 from palm.testing.suite_check.direct_calls.hooks import FunctionHooks
 from palm.testing.suite_check.last_seat import LastSeats, is_repetition, may_depend_on, with_losers_rows
 from palm.testing.suite_check.ledger import Ledger
@@ -29,7 +30,7 @@ from palm.testing.suite_check.recording import refreshes
 from palm.testing.suite_check.recording.clients import Clients
 from palm.testing.suite_check.recording.drivers import Drivers
 from palm.testing.suite_check.recording.recorder import Recorder
-from palm.testing.suite_check.recording.requests import Request, Write
+from palm.testing.suite_check.recording.requests import Request, Write, write_in
 from palm.testing.suite_check.recording.unflushed import Unflushed
 from palm.testing.suite_check.replay import simulation
 from palm.testing.suite_check.replay.confinement import Parent
@@ -100,7 +101,7 @@ class Scheduler:
         self._unchecked: list[Result] = []
         self._recorder = Recorder(self._on_request_begin, self._on_request_end)
         self._recorder.is_on = False
-        self._drivers = Drivers(self._recorder)
+        self._drivers = Drivers(self._recorder, self._note_static_methods if checks_all else None)
         self._unflushed = Unflushed(self._recorder)
         hooks = Clients(self._recorder).hooks | self._drivers.hooks | self._unflushed.hooks
         hooks[sessions.MODULE] = partial(sessions.watch_changes, lambda: refreshes.note_use(self._recorder.current, ""))
@@ -170,6 +171,12 @@ class Scheduler:
     def _on_failed_hook(self, module: str, error: Exception) -> None:
         note = f"{describe_failed_hook(module, error)}, so requests or writes may be missing from this report."
         self._unchecked.append(Result("", [], reason=note, has_written=False, is_note=True))
+
+    def _note_static_methods(self, sql: str) -> None:
+        with suppress(Exception):  # the test must keep its result, whatever its classes or statements are
+            if self._recorder.can_record_call and not self._recorder.is_copying and write_in(sql):
+                for call in static_methods.running_calls(self._recorder.deliveries()):
+                    self._note_unchecked(call, call.problem)
 
     def _on_request_begin(self, request: Request) -> None:
         if request.problem:

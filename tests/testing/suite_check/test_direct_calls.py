@@ -434,3 +434,54 @@ def test_never():
 def test_celery_task_gets_no_error_because_the_test_runs_its_last_attempt(tmp_path):
     checked = check_all(tmp_path, shop=ATTEMPTS, test_shop=ATTEMPTS_TESTS)
     assert titles(checked) == ["error: lost effect in never", "question: lost effect in last"], checked
+
+
+STATIC = """
+import palm
+from database import *
+
+class Shop(palm.RegisteredServer):
+    @palm.rpc
+    def pack(self) -> None:
+        self.helper(1)
+
+    @staticmethod
+    def helper(parcel):
+        finish()
+
+    @staticmethod
+    def plain(parcel):
+        Shop.helper(parcel)
+
+    @staticmethod
+    @palm.function
+    def static(parcel: int) -> None:
+        finish()
+
+    @palm.rpc
+    @classmethod
+    def of_class(cls) -> None:
+        finish()
+
+    @classmethod
+    def unserved(cls, parcel):
+        finish()
+
+    @staticmethod
+    def reads(parcel):
+        run("SELECT * FROM parcel")
+"""
+
+STATIC_TESTS = """
+from shop import Shop
+
+def test_all():
+    Shop().pack(), Shop.plain(1), Shop.static(1), Shop().of_class(), Shop.unserved(1), Shop.reads(1)
+"""
+
+
+def test_static_and_class_methods_that_write_are_counted_as_not_checked(tmp_path):
+    checked = check_all(tmp_path, shop=STATIC, test_shop=STATIC_TESTS)
+    skipped = re.findall(r"^not checked: shop\.(\w+): it is a static or class method", checked.output, re.MULTILINE)
+    assert skipped == ["of_class", "plain", "static"], checked
+    assert checked.status == 0 and checked.summary.endswith("Checked 1 of 4 functions that wrote."), checked

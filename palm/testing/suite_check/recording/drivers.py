@@ -39,8 +39,9 @@ class Drivers:
             imported that name.
     """
 
-    def __init__(self, recorder: Recorder) -> None:
-        self._recorder = recorder
+    def __init__(self, recorder: Recorder, on_sql: Callable[[str], None] | None) -> None:
+        """`on_sql` receives the statements for SQLite and PostgreSQL, even those outside of a request."""
+        self._recorder, self._on_sql = recorder, on_sql
         self._postgres = PostgresReader()
         self.connect_sqlite: Callable[..., Any] = self._connect_sqlite
         self.hooks: dict[str, Hook] = {
@@ -86,6 +87,8 @@ class Drivers:
             nonlocal previous_sql
             if self._recorder.is_copying:
                 return False
+            if self._on_sql is not None:
+                self._on_sql(sql)
             request = self._recorder.on_statement(sql, name)
             if request is not None and (own := reference()) is not None:
                 with self._recorder.copying(request):
@@ -100,6 +103,8 @@ class Drivers:
         connection.set_trace_callback(None)
 
     def _on_postgres(self, connection: Any, statement: Any, query: Callable[[str], str], query_begins: bool) -> None:
+        if self._on_sql is not None:
+            self._on_sql(text_of(statement, connection))
         if self._recorder.current is None or connection.closed:
             return
         sql, info = text_of(statement, connection), connection.info
@@ -113,6 +118,8 @@ class Drivers:
                 request.copies.append(self._postgres.copy(query, is_in_transaction=is_in_transaction))
 
     async def _on_asyncpg(self, connection: Any, sql: str, query: Callable[[str], Any]) -> None:
+        if self._on_sql is not None:
+            self._on_sql(sql)
         if (current := self._recorder.current) is None:
             return
         with self._recorder.guarded(current):
