@@ -139,6 +139,8 @@ class Recording:
     def had_no_effective_fault(self) -> bool:
         """Whether the test injected at least one fault, but no injected fault affected a message."""
         faults = [fault for fault in self.faults if fault.server is None]
+        if self.has_faults_in_functions:
+            return False
         if not (faults or self.scheduled) or self.steps or self.held_service_traffic or self.timeline.is_full:
             return False
         executions = self.timeline.executions

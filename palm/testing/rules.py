@@ -112,9 +112,10 @@ def advance(sim: Simulation, seconds: float) -> None:
 
 def drain(sim: Simulation, sent: Sequence[Sent]) -> list[list[bytes]]:
     """Wait for every job to end, and return each job's results in order of arrival."""
-    for job in sent:
-        job.drained[:] = job.results
-    return [list(job.drained) for job in sent]
+    results = [list(job.results) for job in sent]
+    for job, received in zip(sent, results, strict=True):
+        job.drained.extend(received)
+    return results
 
 
 def ledger_is_exact(sent: Sequence[Sent]) -> None:

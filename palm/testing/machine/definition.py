@@ -42,7 +42,7 @@ class Definition:
         self.repeats = self._read_names("repeats", machine.repeats, calls)
         classes = machine.may_raise
         classes = [classes] if isinstance(classes, type | str) else classes
-        self.may_raise = {kind if isinstance(kind, str) else kind.__name__ for kind in classes}
+        self.may_raise = {name for kind in classes for name in _names_of(kind)}
 
     def call(self, client: int, name: str, payload: object) -> Call:
         """Return a call that has not been made yet. Raises `BadRequest` if the server would refuse its payload."""
@@ -84,3 +84,11 @@ class Definition:
                     f"from {', '.join(known)}"
                 )
         return set(names)
+
+
+def _names_of(kind: type | str) -> list[str]:
+    """Return the names of a class and its subclasses, because a client learns only the name of an exception's class."""
+    if isinstance(kind, str):
+        return [kind]
+    subclasses: list[type] = kind.__subclasses__()
+    return [kind.__name__, *(name for subclass in subclasses for name in _names_of(subclass))]

@@ -22,15 +22,23 @@ def check_answers(job: Sent, predictions: Sequence[Prediction]) -> int:
     return len(predicted)
 
 
-def check_results(job: Sent, predictions: Sequence[Prediction], received: Sequence[bytes]) -> None:
-    """Assert that each result was expected, and expected for its own payload if that is known."""
+def check_totals(job: Sent, predictions: Sequence[Prediction], received: Sequence[bytes]) -> None:
+    """Assert that each result was expected for some payload, if all payloads have a prediction."""
     if not any(prediction is None for prediction in predictions):
         surplus = Counter[Any](received) - Counter[Any](
             item for item in predictions if not isinstance(item, ApplicationError)
         )
         assert not surplus, f"{list(job.payloads)} gave {received}, not {list(predictions)}"
-    if list(received) != job.drained or len(job.payloads) != job.job.ledger.sent:  # a `judge` has edited them
-        return
+
+
+def is_unedited(job: Sent, received: Sequence[bytes]) -> bool:
+    """Whether these are all of the job's results, as they arrived."""
+    count = sum(len(ending.results) for ending in job.endings.values())
+    return list(received) == job.drained and len(received) == count
+
+
+def check_each_result(job: Sent, predictions: Sequence[Prediction]) -> None:
+    """Assert that each result was expected for its own payload."""
     for index, ending in job.endings.items():
         if (prediction := predictions[index]) is not None:
             for result in ending.results:

@@ -25,6 +25,7 @@ class Undecided(NamedTuple):
 
 
 TOO_LARGE = Undecided("were too large to decide")
+TOO_MANY_STEPS = Undecided("had too many operations to record, and so lacked some faults")
 NEEDS_LOST_ANSWER = Undecided("the model could not decide without a lost answer")
 
 

@@ -69,8 +69,12 @@ def _snapshot_or_none(value: object) -> Snapshot | None:
         return None
 
 
-def _fingerprint(transition: Transition) -> Snapshot | None:
-    return _snapshot_or_none([label_of(one) if isinstance(one, Exception) else one for one in transition.prediction])
+def _predict_alike(first: Transition, second: Transition) -> bool:
+    one, other = (
+        [label_of(answer) if isinstance(answer, Exception) else answer for answer in transition.prediction]
+        for transition in (first, second)
+    )
+    return _is_equal(one, other) or _snapshot_or_none(one) == _snapshot_or_none(other)
 
 
 def _is_mutable(value: object) -> bool:
@@ -108,11 +112,12 @@ class Model:
     def check_determinism(self) -> None:
         """Raise `BadRequest` if a transition is different now, as it is for a model that keeps state in a global."""
         for name, value in _class_attributes(self._kind).items():
-            if _snapshot_or_none(value) != self._class_state.get(name):
+            before = self._class_state.get(name)
+            if _snapshot_or_none(value) != before and not (before and _is_equal(before.restore(), value)):
                 raise _shared_attribute_error(self._kind, name)
         for (state, call), first in reversed(self.transitions.items()):
             again = self._run(state, call)
-            if (first.state is None) != (again.state is None) or _fingerprint(first) != _fingerprint(again):
+            if (first.state is None) != (again.state is None) or not _predict_alike(first, again):
                 raise BadRequest(
                     f"the model has a bug: {self._name}.{call} gave two different answers in the same state. Keep all "
                     "its state in attributes of self, and do not use the time or random numbers"
@@ -122,13 +127,35 @@ class Model:
         return sum(self.apply(state, call).state not in (None, state) for state in states)
 
     def _run(self, state: Snapshot, call: Call) -> Transition:
-        for lost in state.lost_answers:
-            lost._comparisons = 0
         transition = self._call_method(state, call)
-        # Another function may have looked a lost answer up, by an id for example, which leaves no trace. A function
-        # that only checks that its own answers differ needs none of them.
-        may_need_one = any(lost._comparisons or lost._function != call.function.name for lost in state.lost_answers)
-        return Transition(None, needs_lost_answer=True) if transition.state is None and may_need_one else transition
+        if transition.state is None and state.lost_answers and self._may_need_lost_answer(state, call):
+            return Transition(None, needs_lost_answer=True)
+        return transition
+
+    def _may_need_lost_answer(self, state: Snapshot, call: Call) -> bool:
+        """Whether the model might accept the call's answer if it knew the lost answers in its state."""
+        # Another function may look one up, by an id for example, which leaves no trace.
+        if any(lost._function != call.function.name for lost in state.lost_answers):
+            return not self._rejects_without_lost_answers(state, call)
+        for lost in state.lost_answers:
+            lost._equals_anything = True
+        try:
+            return self._call_method(state, call).state is not None
+        finally:
+            for lost in state.lost_answers:
+                lost._equals_anything = False
+
+    def _rejects_without_lost_answers(self, state: Snapshot, call: Call) -> bool:
+        """Whether the model rejects the call's answer without using any attribute that holds a lost answer."""
+        model, blank = state.restore(), LostAnswer()
+        attributes = getattr(model, "__dict__", {})
+        attributes.update({name: blank for name, value in attributes.items() if Snapshot.of(value).lost_answers})
+        blanked = Snapshot.of(model)
+        if [id(lost) for lost in blanked.lost_answers] != [id(blank)]:  # as in a class with slots
+            return False
+        transition = self._call_method(blanked, call)
+        is_clean_rejection = transition.state is None and not transition.needs_lost_answer
+        return is_clean_rejection and not blank._uses
 
     def _call_method(self, state: Snapshot, call: Call) -> Transition:
         model = state.restore()
@@ -173,7 +200,8 @@ class Model:
                 return Transition(None, needs_lost_answer=True)
             if isinstance(error, AssertionError):
                 return Transition(None, objection=f"`{frames[-1].line}` fails")
-            if isinstance(call.answer, ApplicationError):  # which `result > self.last` rejects with a TypeError
+            if isinstance(call.answer, ApplicationError) and not state.lost_answers:
+                # `result > self.last`, for example, rejects an error with a TypeError.
                 return Transition(None, objection=f"`{frames[0].line}` raises {error!r}")
         if state.lost_answers:
             return Transition(None, needs_lost_answer=True)
@@ -185,7 +213,7 @@ class Model:
     def _accept_judged(
         self, returned: object, result: object, before: Snapshot, after: Snapshot, call: Call
     ) -> Transition:
-        is_echo = returned is result or (type(returned) is type(result) and _is_equal(returned, result))
+        is_echo = returned is result or (not isinstance(returned, bool) and _is_equal(returned, result))
         if returned is not None and call.returned is not None and not is_echo:
             raise BadRequest(
                 f"the model has a bug: {self._name}.{call} returned {describe(returned)}, but a method with a "

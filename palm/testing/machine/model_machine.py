@@ -23,7 +23,7 @@ from palm.testing import notes, rules
 from palm.testing.machine.callers import Callers
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.history import Call, describe
-from palm.testing.machine.linearizability import TOO_LARGE, Undecided, Violation, judge_history
+from palm.testing.machine.linearizability import TOO_MANY_STEPS, Undecided, Violation, judge_history
 from palm.testing.machine.model import Model
 from palm.testing.machine.palm_machine import INDEX, LINKS, SECONDS, SETTLE_S, PalmMachine, is_built_in
 from palm.testing.machine.planned_calls import PlannedCall, planned_calls
@@ -304,16 +304,16 @@ class ModelMachine(PalmMachine):
             self.__fail(describe_error(failed, history, sim.timeline))
         verdict = judge_history(self.__model, history, self.__definition.repeats)
         if not isinstance(verdict, Violation):
-            return verdict
+            return TOO_MANY_STEPS if sim.timeline.is_full else verdict
         if self.repeats and sim.timeline.is_full:  # some runs were not recorded
-            return TOO_LARGE
+            return TOO_MANY_STEPS
         self.__fail(describe_violation(verdict, history, sim.timeline))
         return None
 
     def __is_allowed(self, call: Call) -> bool:
         assert call.error is not None, "the call has failed"
         classes = set(error_types_of(call.error))
-        if isinstance(call.error, HandlerFailed):  # the client knows the exception's own class, but not its bases
+        if isinstance(call.error, HandlerFailed):
             classes.update([call.error.kind], *(run.error_types for run in call.runs[-1:]))
         return not classes.isdisjoint(self.__definition.may_raise)
 

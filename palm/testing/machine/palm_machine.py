@@ -185,7 +185,8 @@ class PalmMachine(RuleBasedStateMachine):
         """Check the results after all jobs have ended. Override this method to add your own assertions.
 
         The default implementation compares each result with the value that `expected` returns for its payload. The
-        results of a reduction, and results that your override has edited, need only be among the expected values.
+        results of a reduction, and results that your override has edited or reordered, need only be among the expected
+        values.
 
         Args:
             sent: One record per job, with its `payloads` and its `job`.
@@ -194,7 +195,11 @@ class PalmMachine(RuleBasedStateMachine):
         for job, received in zip(sent, results, strict=True):
             predictions = [self.__predict(payload) for payload in job.payloads]
             self.__outcomes[""] += expected_results.check_answers(job, predictions)
-            expected_results.check_results(job, predictions, received)
+            expected_results.check_totals(job, predictions, received)
+            if not any(job is own for own in self.sent):  # an override may have changed its payloads
+                continue
+            if is_built_in(self.judge) or expected_results.is_unedited(job, received):
+                expected_results.check_each_result(job, predictions)
             if self.palm_strict:
                 expected_results.check_nothing_is_missing(job, predictions, self.__first_fault_ns)
 
@@ -450,9 +455,9 @@ class PalmMachine(RuleBasedStateMachine):
         return self.names[index % len(self.names)]
 
 
-def is_built_in(rule_method: object) -> bool:
-    """Whether a rule is PALM's own, and has not been removed or replaced."""
-    return getattr(rule_method, "__module__", "").startswith(PACKAGE)
+def is_built_in(method: object) -> bool:
+    """Whether a method is PALM's own, and has not been removed or replaced."""
+    return getattr(method, "__module__", "").startswith(PACKAGE)
 
 
 @cache

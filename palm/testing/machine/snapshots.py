@@ -14,19 +14,26 @@ from typing import Any, NamedTuple
 
 
 class LostAnswer:
-    """The `result` that a model's method gets for a call whose answer never arrived. It is equal only to itself."""
+    """The `result` that a model's method gets for a call whose answer never arrived. It is equal only to itself.
+
+    Args:
+        function: The name of the function whose answer was lost.
+    """
 
     def __init__(self, function: str = "") -> None:
         self._function = function
-        self._comparisons = 0
+        self._uses = 0
+        self._equals_anything = False
+        """Set briefly, to find out whether some value in its place would change the model's verdict."""
 
     def __eq__(self, other: object) -> bool:
-        self._comparisons += 1
-        return self is other
+        self._uses += 1
+        return self is other or self._equals_anything
 
     __hash__ = object.__hash__
 
     def __repr__(self) -> str:
+        self._uses += 1
         return "<lost answer>"
 
 

@@ -164,10 +164,6 @@ def test_verdict_and_report_agree_with_brute_force(history, repeats):
     if has_order(calls):
         assert verdict is None
         return
-    if verdict is NEEDS_LOST_ANSWER:
-        # Limit in docs/property-tests.md: "Otherwise a history that might depend on the value is left undecided."
-        assert any(one.function.name == "issue" and one.returned is None for one in calls)
-        return
     answered = sorted((one for one in history if one.returned), key=lambda one: one.returned)
     culprit = next(one for one in answered if not has_order(until(one, calls)))
     assert verdict.call is culprit
@@ -198,6 +194,14 @@ def test_many_lost_writes_that_overwrite_each_other_are_decided():
 
     lost = [call("push", n, None, payload={"value": n}) for n in range(1, 21)]
     assert isinstance(judge(Last, [*lost, call("pop", 100, 101, -1)]), Violation)
+
+
+def test_equal_predictions_may_have_different_pickles():
+    class Counts:
+        def items(self):
+            return type("Fresh", (list,), {})()
+
+    assert judge(Counts, in_turn(("items", []))) is None
 
 
 def test_model_may_be_a_pydantic_model():
@@ -248,6 +252,12 @@ class Catalog(Queue):
         return int(result in self.issued)
 
 
+class Listed(Queue):
+    def issue(self, result):
+        assert result not in self.values
+        self.values.append(result)
+
+
 class Once:
     id = None
 
@@ -274,6 +284,8 @@ PUSH = "push", None, {"value": 1}
         (Catalog, [("issue", ...), ("report", 1, {"result": 7})], NEEDS_LOST_ANSWER),
         (Catalog, [("issue", 6), ("report", 1, {"result": 7})], Violation),
         (Once, [("issue", ...), ("items", [1]), ("issue", 7)], NEEDS_LOST_ANSWER),
+        (Catalog, [("issue", ...), PUSH, ("items", [])], Violation),
+        (Listed, [("issue", ...), ("issue", 1), ("issue", 1)], Violation),
         (Gate, [PUSH, ("issue", Empty())], None),
         (Gate, [("issue", Empty())], Violation),
         (Rising, [("issue", Empty())], Violation),

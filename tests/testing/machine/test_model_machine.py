@@ -309,6 +309,12 @@ def test_summary_counts_undecided_histories(monkeypatch):
     assert notes.take_notes()[-1].endswith("histories that were too large to decide: 2")
 
 
+def test_example_with_more_operations_than_the_timeline_holds_is_counted(monkeypatch):
+    monkeypatch.setattr("palm.sim.timeline.model.MAX_STEPS", 3)
+    run(machine_with(server=servers.RaisingKv, may_raise={OSError}), [write(1), write(-1)])
+    assert notes.take_notes()[-1].endswith("and so lacked some faults: 1")
+
+
 PROJECT = """
 import palm
 from hypothesis import settings, strategies as st

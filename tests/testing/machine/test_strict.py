@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import run_state_machine_as_test
 
-from palm.testing import PalmMachine, notes
+from palm.testing import PalmMachine, notes, rules
 from tests.testing.machine import model_servers as servers
 
 
@@ -52,6 +54,32 @@ def test_machine_fails_exactly_if_a_predicted_payload_gets_another_result(payloa
 def test_swapped_results_fail_even_if_a_rule_has_read_one():
     with pytest.raises(AssertionError, match=r"3 gave b'\d+', not b'30'"):
         run(machine_for("mixed_up", instances=1), [0, 3, 2, 1, 3, 0], lambda state: next(state.sent[0].results))
+
+
+@pytest.mark.parametrize(
+    "read", [lambda state: next(state.sent[0].results), lambda state: rules.drain(state.sim, state.sent)]
+)
+def test_results_that_a_rule_has_read_are_not_compared_past_a_judge_that_edits(read):
+    def judge(self, sent, results):
+        TimesTen.judge(self, sent, [[result + b"0" for result in received] for received in results])
+
+    run(machine_for("right", judge=judge, expected=lambda _, n: b"%d" % (100 * n)), [1], read)
+
+
+def test_swapped_results_fail_if_a_judge_passes_them_on():
+    def judge(self, sent, results):
+        rules.drain(self.sim, sent)
+        TimesTen.judge(self, sent, results)
+
+    with pytest.raises(AssertionError, match="3 gave"):
+        run(machine_for("mixed_up", instances=1, judge=judge), [0, 3, 2, 1, 3, 0])
+
+
+def test_judge_may_pass_on_other_payloads():
+    def judge(self, sent, results):
+        TimesTen.judge(self, [replace(job, payloads=sorted(job.payloads)) for job in sent], results)
+
+    run(machine_for("right", judge=judge, palm_strict=True), [2, 1])
 
 
 def test_edit_that_only_permutes_the_results_is_an_edit():
