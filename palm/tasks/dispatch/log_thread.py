@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent import futures
 from contextvars import copy_context
+from functools import cached_property
 from typing import Callable
 
 from palm.tasks.task_log import MAX_LOGGING_S, current_simulation
@@ -11,8 +12,12 @@ from palm.tasks.task_log import MAX_LOGGING_S, current_simulation
 
 class LogThread:
     def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(1, "palm-task-log")
-        self._last: Future[None] | None = None
+        self._last: futures.Future[None] | None = None
+
+    @cached_property
+    def _executor(self) -> futures.ThreadPoolExecutor:
+        # Created late, so that a simulation does not import the module of thread pools.
+        return futures.ThreadPoolExecutor(1, "palm-task-log")
 
     def run(self, log: Callable[[], None]) -> None:
         """Call `log`, and wait for it unless the handlers are slow. Otherwise the next task could crash the process
@@ -26,7 +31,7 @@ class LogThread:
         except RuntimeError:  # the main thread has ended, so executors take no more work
             return log()
         if not is_behind:
-            wait([self._last], MAX_LOGGING_S)
+            futures.wait([self._last], MAX_LOGGING_S)
 
     def close(self) -> None:
         """Wait for the lines that have yet to be written."""
