@@ -81,7 +81,7 @@ def generated(payload):
         record = value
         try:
             {extractions}
-            if {has_field_order} and {checks}:
+            if {order_check}{checks}:
                 kept[0] = ({values},)
                 return KEPT
         except {missing}:  # a field has been deleted
@@ -101,7 +101,7 @@ def generated(generator):
         try:
             if type(record) is Result and len(cells) < max_cells and not is_cancelled():
                 {extractions}
-                if {has_field_order} and {checks}:
+                if {order_check}{checks}:
                     cells += ({values},)
                     del record  # it may refer to a buffer that the generator is about to close
                     continue
@@ -211,8 +211,8 @@ class FlatRunner:
             "max_cells": max_results * len(flat.result_fields),
         }
         read, missing = ("record.__dict__[{!r}]", "KeyError") if flat.result_model else ("record.{}", "AttributeError")
-        in_order = "[*record.__dict__] == field_names" if flat.result_model else "True"
-        generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing, has_field_order=in_order)
+        in_order = "[*record.__dict__] == field_names and " if flat.result_model else ""
+        generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing, order_check=in_order)
         scope["keep_yielded"] = generate(_GENERATOR_SOURCE, flat.result_fields, scope)
         function = generate(_CALL_SOURCE, flat.result_fields, scope, call=call)
         options = options_of(instance.functions[self._name])
