@@ -270,7 +270,14 @@ SQLITE_BELONGS_TO_ITS_THREAD = Difference(
     ),
 )
 
+ASYNCPG_IS_REDIRECTED = Difference(
+    "asyncpg reaches the simulated database from any address, as psycopg does",
+    "0.13.0 refused its connections in `palm reproduce` and `palm check`, although PostgreSQL is simulated there.",
+    ("tests/check/test_setup.py::test_only_the_setup_may_connect_and_only_to_its_own_database[other_database]",),
+)
+
 ACCEPTED = (
+    ASYNCPG_IS_REDIRECTED,
     SQLITE_BELONGS_TO_ITS_THREAD,
     SCENARIO_TAKES_AN_ORDINARY_SERVICE,
     LARGE_RESULTS_ARE_STREAMED,

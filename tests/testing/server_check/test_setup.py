@@ -52,7 +52,12 @@ async def async_setup_and_own_loop(sim):
 
 
 def other_database(sim):
-    sim.postgres(setup=lambda url: migrate(f"postgresql://127.0.0.1:{os.environ['SERVICE_PORT']}/shop"))
+    other = f"postgresql://127.0.0.1:{os.environ['SERVICE_PORT']}/shop"
+    os.environ["URL"] = sim.postgres(setup=lambda url: migrate(other))
+
+
+def other_service(sim):
+    sim.postgres(setup=lambda url: socket.create_connection(("127.0.0.1", int(os.environ["SERVICE_PORT"]))))
 
 
 def after_the_setup(sim):
@@ -127,6 +132,11 @@ def test_async_migration_creates_the_tables(setup, check_tags):
     assert "add: the budget ended first" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("setup", ["other_database", "after_the_setup"])
+@pytest.mark.parametrize("setup", ["other_service", "after_the_setup"])
 def test_only_the_setup_may_connect_and_only_to_its_own_database(setup, check_tags):
     assert "refused to use a real socket" in check_tags(setup).stderr
+
+
+def test_setup_that_names_another_database_gets_the_simulated_one(check_tags):
+    """The fixture `service_port` asserts that nothing connects to the real address."""
+    assert "add: the budget ended first" in check_tags("other_database").stdout
