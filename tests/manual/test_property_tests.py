@@ -93,7 +93,6 @@ def report_of_the_readme(tmp_path: Path) -> str:
     return report
 
 
-@pytest.mark.short
 def test_example_of_the_readme_gives_the_shown_report(report_of_the_readme: str, tmp_path: Path) -> None:
     (tmp_path / "steps.py").write_text(SHRUNK_STEPS_OF_THE_README)
     assert report_of_the_readme in command(tmp_path, "steps").stderr
