@@ -46,12 +46,15 @@ class Preference(Struct):
 
 def ranked(key: bytes, links: Sequence[Link]) -> list[Link]:
     """Return the instances in the key's order of preference."""
-    return [links[index] for index in order_of(key, tuple(map(_PEER, links)))]
+    return [links[index] for index in _order(key, tuple(map(_PEER, links)))]
+
+
+def first_choice(key: bytes, peers: tuple[Peer, ...]) -> Peer:
+    return peers[_order(key, peers)[0]]
 
 
 @lru_cache(maxsize=1024)
-def order_of(key: bytes, peers: tuple[Peer, ...]) -> list[int]:
-    """Return the indexes of the peers in the key's order of preference."""
+def _order(key: bytes, peers: tuple[Peer, ...]) -> list[int]:
     # Clients of all releases must compute the same scores. A peer id has no NUL, so the input is unambiguous.
     scores = [blake2b(peer.encode() + b"\0" + key, digest_size=8).digest() for peer in peers]
     return sorted(range(len(peers)), key=scores.__getitem__, reverse=True)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 
 from palm.client.aclient import AsyncClient
-from palm.core.client.affinity import SELF_ROUTING_KINDS, order_of
+from palm.core.client.affinity import SELF_ROUTING_KINDS, first_choice
 from palm.errors import ApplicationError, PalmError
 from palm.runtime.user_code.declarations.signatures import Hint
 from palm.testing.machine.history import Call
@@ -98,7 +98,7 @@ class Callers:
         instances = self._sim.cluster.instances[self._server]
         wanted = instances[index % len(instances)].host
         hosts = [instance.host for instance in instances if instance.host is not None and instance.is_up]
-        if not self._chooses_instances or wanted not in hosts:
+        if not self._chooses_instances or wanted is None or wanted not in hosts:
             return None
         peers = tuple(host.transport.peer for host in hosts)
-        return next(key for key in map(str, count()) if hosts[order_of(key.encode(), peers)[0]] is wanted)
+        return next(key for key in map(str, count()) if first_choice(key.encode(), peers) == wanted.transport.peer)
