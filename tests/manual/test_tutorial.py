@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ def apply(diff: str, folder: Path) -> None:
     new = "".join(line[1:] for line in lines if not line.startswith("-"))
     [file] = [file for file in folder.glob("*.py") if old in file.read_text()]
     file.write_text(file.read_text().replace(old, new))
+    # Python would keep the old bytecode after an edit of the same size within the same second.
+    shutil.rmtree(folder / "__pycache__", ignore_errors=True)
 
 
 @pytest.mark.long
