@@ -17,9 +17,9 @@ from palm.process.terminal import say
 
 SUFFIXES = (".py", *LAUNCHERS)
 
-QUIET_MS = 100
+QUIET_MS = 50
 """File changes are collected until none has arrived for this many milliseconds, because editors write a file in several
-steps.
+steps. This is also the default of watchfiles.
 """
 
 SYMLINK_POLL_MS = 500
