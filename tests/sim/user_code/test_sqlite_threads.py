@@ -3,15 +3,19 @@
 tests/conformance/worlds/ordinary.py compares the usual cases with real processes.
 """
 
+import _thread
 import logging
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from types import SimpleNamespace
 
 import httpx
 import pytest
 import redis
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from palm import RegisteredServer
 from palm.sim.user_code.filesystem.sqlite_threads import MAX_SEARCHED_OBJECTS
@@ -73,7 +77,13 @@ def in_both_threads(get_connection):
 
 
 @pytest.mark.parametrize(
-    "identify", [lambda: threading.get_ident(), lambda: threading.get_native_id(), lambda: threading.current_thread()]
+    "identify",
+    [
+        lambda: threading.get_ident(),
+        lambda: threading.get_native_id(),
+        lambda: threading.current_thread(),
+        lambda: _thread.get_ident(),
+    ],
 )
 def test_coroutine_gets_its_own_connection_under_a_key_made_from_the_thread(identify):
     connections = {}
@@ -103,3 +113,19 @@ def test_thread_local_connection_is_allowed_beside_other_values(cached):
         return local.cursors[0].connection
 
     assert in_both_threads(get_connection) == [b"allowed", b"allowed"]
+
+
+@settings(max_examples=20, deadline=None)
+@given(is_per_thread=st.booleans(), is_subclass=st.booleans())
+def test_thread_local_that_a_test_creates_before_its_simulation(is_per_thread, is_subclass):
+    """Hypothesis has such objects too, which lead to most of the heap."""
+    in_both_threads(lambda: sqlite3.connect(":memory:"))  # the first simulation replaces those that exist
+    per_thread = type("Own", (threading.local,), {})() if is_subclass else threading.local()
+    holder = per_thread if is_per_thread else SimpleNamespace()
+
+    def get_connection():
+        if not hasattr(holder, "db"):
+            holder.db = sqlite3.connect(":memory:")
+        return holder.db
+
+    assert in_both_threads(get_connection) == [b"allowed", b"allowed" if is_per_thread else b"refused"]

@@ -72,6 +72,15 @@ def values_of_current_thread() -> list[Any]:
     return [value for attributes, _ in of_thread.values() for value in attributes.values()]
 
 
+def values_of_native_locals() -> list[Any]:
+    """Return the attributes of the `threading.local` objects that all simulated threads share.
+
+    `separate_thread_locals` misses those that a test has created since the last import. This searches the whole heap.
+    """
+    native = (local for local in instances_of(NativeLocal) if not issubclass(type(local), Local))
+    return [value for local in native for value in NativeLocal.__getattribute__(local, "__dict__").values()]
+
+
 def _class_attribute(local: Local, name: str) -> Any:
     return next((vars(base)[name] for base in type(local).__mro__ if name in vars(base)), _MISSING)
 

@@ -6,8 +6,10 @@ runs until it sleeps, waits or performs I/O.
 
 from __future__ import annotations
 
+import _thread
 import copy
 import queue
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -28,6 +30,7 @@ from palm.sim.user_code.patching.patches import Patches
 from palm.sim.user_code.processes.process_state import LOOP_THREAD_ID
 from palm.sim.user_code.unsupported.refusals import FOREIGN_POOL, TEST_WAIT, WAIT
 from palm.sim.user_code.unsupported.refused_calls import refusal
+from palm.sim.user_code.user_files import is_user_file
 
 _STATE = "_palm_simulated"
 _SERIAL = "_palm_serial"
@@ -43,6 +46,7 @@ def install(patches: Patches) -> None:
     patches.wrap(threading.Thread, "is_alive", partial(_if_simulated, _SimThread.is_alive))
     patches.wrap(threading, "current_thread", _current_thread)
     patches.wrap(threading, "get_ident", _get_ident)
+    patches.set(_thread, "get_ident", staticmethod(_low_level_ident(_thread.get_ident)))
     patches.replace(threading, "local", Local)
     patches.wrap(threading.Condition, "wait", _wait)
     patches.replace(threading, "RLock", lock_factory(threading.RLock, RLock))
@@ -211,6 +215,16 @@ def _get_ident(real: Callable[[], int]) -> Callable[[], int]:
     def get_ident() -> int:
         environment = current_environment()
         return real() if environment is None else simulated_ident(environment) or real()
+
+    return get_ident
+
+
+def _low_level_ident(real: Callable[[], int]) -> Callable[[], int]:
+    """Wrap `_thread.get_ident` for the user's files only, because Django refuses a connection from another thread."""
+
+    def get_ident() -> int:
+        is_user_code = is_user_file(sys._getframe(1).f_code.co_filename)
+        return threading.get_ident() if is_user_code else real()
 
     return get_ident
 

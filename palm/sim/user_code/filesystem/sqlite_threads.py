@@ -15,11 +15,11 @@ from functools import wraps
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.concurrency.thread_locals import values_of_current_thread
+from palm.sim.user_code.concurrency.thread_locals import values_of_current_thread, values_of_native_locals
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.processes.process_state import LOOP_THREAD_ID, MAIN_THREAD_ID
-from palm.sim.user_code.user_files import package_of
+from palm.sim.user_code.user_files import TOOLS, package_of
 
 MAX_SEARCHED_OBJECTS = 10_000
 """Enough to get from an ORM's thread-local session to its connection."""
@@ -73,9 +73,11 @@ def check_thread(connection: Any) -> None:
     user = current_server_thread()
     if user is None or user.process is not opener.process or user.id == opener.id:
         return
-    # The simulator's event loop shares the main thread's `threading.local` values. So a program that keeps its
-    # connection there gets one for both threads, while production gives it two.
-    if {user.id, opener.id} == {MAIN_THREAD_ID, LOOP_THREAD_ID} and _may_be_in_thread_local(connection):
+    # Simulated threads share some `threading.local` values. So a program that keeps its connection there gets one for
+    # both threads, while production gives it two.
+    is_main_and_loop = {user.id, opener.id} == {MAIN_THREAD_ID, LOOP_THREAD_ID}
+    may_be_per_thread = is_main_and_loop and _leads_to(connection, values_of_current_thread()) is not False
+    if may_be_per_thread or _leads_to(connection, values_of_native_locals()):
         connection._palm.opener = None
         return
     raise sqlite3.ProgrammingError(
@@ -84,13 +86,15 @@ def check_thread(connection: Any) -> None:
     )
 
 
-def _may_be_in_thread_local(connection: object) -> bool:
-    """Whether a thread-local value leads to the connection, or there are too many objects to tell."""
-    pending, seen = deque(values_of_current_thread()), set[int]()
+def _leads_to(connection: object, values: list[Any]) -> bool | None:
+    """Whether one of the values leads to the connection, or None if there are too many objects to tell."""
+    pending, seen = deque(values), set[int]()
     while pending:
         value = pending.popleft()
-        if value is connection or len(seen) == MAX_SEARCHED_OBJECTS:
+        if value is connection:
             return True
+        if len(seen) == MAX_SEARCHED_OBJECTS:
+            return None
         if id(value) not in seen and _holds_user_data(type(value)):
             seen.add(id(value))
             pending += [value()] if type(value) is weakref.ref else gc.get_referents(value)
@@ -98,5 +102,6 @@ def _may_be_in_thread_local(connection: object) -> bool:
 
 
 def _holds_user_data(kind: type) -> bool:
-    """Code leads to all globals, and a simulated socket or lock to the whole simulation."""
-    return issubclass(kind, sqlite3.Cursor) or not (issubclass(kind, _CODE) or package_of(kind) == "palm")
+    """Code leads to all globals, and a simulated socket or an object of Hypothesis to the whole simulation."""
+    is_harness = package_of(kind) == "palm" or package_of(kind) in TOOLS
+    return issubclass(kind, sqlite3.Cursor) or not (issubclass(kind, _CODE) or is_harness)
