@@ -248,11 +248,15 @@ def test_reference_lists_every_option_under_its_command(parser: argparse.Argumen
         own = re.findall(r"--[\w-]+", command.format_usage())
         return set(own).union(*map(options_of, subcommands_of(command).values()))
 
-    cluster_options, *entries = api.commands.text().split("\n### palm ")
+    def options_in(tables: str) -> set[str]:
+        return set(re.findall(r"--[\w-]+", " ".join(re.findall(r"(?m)^\| `(.*?)`", tables))))
+
+    head, *entries = api.commands.text().split("\n### palm ")
+    cluster_options, common_options = head.split("\n## Common options")
     for (name, command), entry in zip(subcommands_of(parser).items(), entries, strict=True):
-        text = entry + cluster_options if "#cluster-options" in entry else entry
-        first_cells = " ".join(re.findall(r"(?m)^\| `(.*?)`", text))
-        assert options_of(command) <= set(re.findall(r"--[\w-]+", first_cells)), name
+        listed = options_in(entry + cluster_options if "#cluster-options" in entry else entry)
+        linked = set(re.findall(r"\[`(--[\w-]+)`\]\(#common-options\)", entry)) & options_in(common_options)
+        assert options_of(command) <= listed | linked, name
 
 
 def test_reference_shows_the_types_of_methods_and_properties() -> None:

@@ -115,12 +115,17 @@ FIRST_MEMBERS = ("call", "map", "run", "enqueue")
 """The recommended ways to send work, which come before a client's other members."""
 
 SIGNATURE_WIDTH = 80
+MIN_REPEATED_WORDS = 10
+"""An argument's description of this length is printed once for each class, and later methods link to it."""
+
 PROPERTIES = (property, cached_property)
 LISTS = ("Args", "Attributes", "Raises")
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: .*)?\n)+)", re.MULTILINE)
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 PAGE_PATH = re.compile(r"docs/((?:reference/)?[\w-]+\.md)(?:#([\w-]+))?")
 ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
+TWIN = re.compile(r"See\s+`(\w+)\.(\w+)`")
+"""How the docstring of an asyncio method names the method that documents it."""
 
 
 def pages() -> dict[Path, str]:
@@ -225,7 +230,7 @@ def _page(topic: Topic, headings: dict[str, str], values: dict[str, Any]) -> str
     parts = [f"# {topic.title}\n", f"{origin}{links}\n"]
     for name, heading in headings.items():
         parts.append(f"## {heading}\n")
-        parts += _entry(name, values[name])
+        parts += _entry(name, values)
     return "\n".join(parts)
 
 
@@ -246,7 +251,8 @@ def _is_exception(value: Any) -> bool:
     return inspect.isclass(value) and issubclass(value, Exception)
 
 
-def _entry(name: str, value: Any) -> Iterator[str]:
+def _entry(name: str, values: dict[str, Any]) -> Iterator[str]:
+    value = values[name]
     if _is_exception(value):
         yield f"Subclass of `{value.__bases__[0].__name__}`.\n"
     if has_signature(name, value):
@@ -255,14 +261,67 @@ def _entry(name: str, value: Any) -> Iterator[str]:
     if name in WITHOUT_MEMBERS:
         return
     first = FIRST_MEMBERS if name.endswith("Client") else ()
-    for member, method in sorted(members(value), key=lambda pair: (*first, pair[0]).index(pair[0])):
+    methods = dict(sorted(members(value), key=lambda pair: (*first, pair[0]).index(pair[0])))
+    blocking = name.removeprefix("Async")
+    alike = [member for member, method in methods.items() if blocking != name and _is_only_awaited(method, values)]
+    if alike:
+        links = ", ".join(f"[`{member}`]({_member_address(f'{blocking}.{member}', name)})" for member in alike)
+        yield f"These methods are the same as in `{blocking}`, except that you await them: {links}.\n"
+    described: dict[tuple[str, str], str] = {}
+    for member, method in methods.items():
+        if member in alike:
+            continue
         yield f"### {name}.{member}\n"
-        yield f"```text\n{_signature(member, method)}\n```\n"
-        yield _markdown(method)
+        yield f"```text\n{_signature(member, method, _twin_of(method, values))}\n```\n"
+        text = _markdown(method, _repeated_arguments(f"{name}.{member}", method, described))
+        yield TWIN.sub(lambda match: f"See {_member_link(f'{match[1]}.{match[2]}', name)}", text)
 
 
-def _signature(name: str, value: Any) -> str:
-    """Format a signature, or the type of a property, with the annotations as the source code spells them."""
+def _twin_of(method: object, values: dict[str, Any]) -> Any:
+    """Return the method to which a docstring refers instead of having sections of its own, or None."""
+    twin = TWIN.search(_docstring(method))
+    return getattr(values[twin[1]], twin[2]) if twin and not sections(method) else None
+
+
+def _is_only_awaited(method: Any, values: dict[str, Any]) -> bool:
+    """Whether a coroutine has the name and signature of its blocking twin, and only a summary of its own."""
+    twin = _twin_of(method, values)
+    if twin is None or not inspect.iscoroutinefunction(method) or twin.__name__ != method.__name__:
+        return False
+    sentences = re.findall(r"\.\s", TWIN.sub("", _docstring(method)).removesuffix(".\n"))
+    return len(sentences) == 1 and inspect.signature(method) == inspect.signature(twin)
+
+
+def _repeated_arguments(heading: str, method: object, described: dict[tuple[str, str], str]) -> dict[str, str]:
+    """Return a link for each argument that an earlier method has described in the same words.
+
+    `described` has the heading of the first method with each argument and description, and gets the new ones.
+    """
+    links = {}
+    for name, words in ITEM.findall(sections(method).get("Args", "")):
+        first = described.setdefault((name, " ".join(words.split())), heading)
+        if first != heading and len(words.split()) >= MIN_REPEATED_WORDS:
+            links[name] = _member_link(first, heading.rpartition(".")[0])
+    return links
+
+
+def _member_link(heading: str, origin: str) -> str:
+    """Return a link to a heading such as `Client.call`, from the page of the class `origin`."""
+    return f"[`{heading}`]({_member_address(heading, origin)})"
+
+
+def _member_address(heading: str, origin: str) -> str:
+    page_of = {name: page for page, topic in TOPICS.items() for name in topic.names.split()}
+    page = page_of[heading.rpartition(".")[0]]
+    return ("" if page == page_of[origin] else f"{page}.md") + f"#{anchor(heading)}"
+
+
+def _signature(name: str, value: Any, original: Any = None) -> str:
+    """Format a signature, or the type of a property, with the annotations as the source code spells them.
+
+    If a signature needs several lines, and has the same parameters as that of its twin `original`, it shows `...` in
+    their place.
+    """
     if isinstance(value, PROPERTIES):
         getter = value.fget if isinstance(value, property) else value.func
         return f"{name}: {getter.__annotations__['return'].replace('on_demand.', '')}"
@@ -276,6 +335,8 @@ def _signature(name: str, value: Any) -> str:
     line = opening + ", ".join(parameters) + closing
     if len(line) <= SIGNATURE_WIDTH:
         return line
+    if original and parameters == _parameters(inspect.signature(original), original):
+        return f"{opening}...{closing}"
     return "\n".join([opening, *(f"    {parameter}," for parameter in parameters), closing])
 
 
@@ -317,18 +378,24 @@ def _annotation(parameter: inspect.Parameter, owner: Any) -> str:
     return re.sub(r"\b(\w+\.)+", "", inspect.formatannotation(annotation))
 
 
-def _markdown(value: object) -> str:
-    return SECTION.sub(_section, _docstring(value)).strip() + "\n"
+def _markdown(value: object, repeated: dict[str, str] | None = None) -> str:
+    """Format a docstring. `repeated` has a link for each argument that is described elsewhere."""
+    return SECTION.sub(lambda match: _section(match, repeated or {}), _docstring(value)).strip() + "\n"
 
 
-def _section(match: re.Match[str]) -> str:
+def _section(match: re.Match[str], repeated: dict[str, str]) -> str:
     title, body = match[1], textwrap.dedent(match[2]).strip()
     if title.startswith("Example"):
         return f"**{title}**\n\n```py\n{body}\n```\n\n"
     items = ITEM.findall(body) if title in LISTS else []
     if not items:
         return f"**{title}:** {' '.join(body.split())}\n\n"
-    lines = [f"- `{name}`: {' '.join(words.split())}\n" for name, words in items if not words.startswith("Internal:")]
+    items = [(name, words) for name, words in items if not words.startswith("Internal:")]
+    lines = [f"- `{name}`: {' '.join(words.split())}\n" for name, words in items if name not in repeated]
+    if title == "Args":
+        for link in dict.fromkeys(repeated.values()):
+            names = ", ".join(f"`{name}`" for name in repeated if repeated[name] == link)
+            lines.append(f"- {names}: As for {link}.\n")
     return f"**{title}**\n\n{''.join(lines)}\n"
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import posixpath
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from palm.cli.main import make_parser
@@ -23,6 +24,9 @@ failure and 2 for a wrong command line.
 
 CLUSTER_OPTIONS = ("--etcd", "--namespace", "--user", "--ca", "--cert", "--key", "--debug", "--info")
 """The options of every command that connects to etcd, which the page lists once."""
+
+MIN_COMMON_USES = 3
+"""An option that means the same in this many commands is also listed only once."""
 
 RULES = {
     "run": "../operations.md ../restarts.md",
@@ -58,25 +62,45 @@ def text() -> str:
     cluster = {name: _rows(parsers["ps"])[name] for name in CLUSTER_OPTIONS}
     parts = [HEAD, "## Cluster options\n", "Commands that connect to etcd share these options.\n"]
     parts.append(_table(cluster.values()))
+    common = _common_options(parsers.values(), cluster)
+    parts += ["## Common options\n", "Each command below names those of these options that it takes.\n"]
+    parts.append(_table(common.values()))
     for title, group in GROUPS.items():
         parts.append(f"## {title.capitalize()}\n")
         for name in group:
-            parts += _command(name, parsers[name], cluster)
+            parts += _command(name, parsers[name], cluster, common)
     return "\n".join(parts)
 
 
-def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows) -> Iterator[str]:
+def _common_options(parsers: Iterable[argparse.ArgumentParser], cluster: Rows) -> Rows:
+    """Return the options that would otherwise have the same row in several tables."""
+    uses: Counter[tuple[str, str]] = Counter()
+    for parser in parsers:
+        shared = _shared_rows(parser)
+        for rows in (_rows(parser) | shared, *(_own_rows(one, shared) for one in _subcommands(parser).values())):
+            uses.update(item for item in rows.items() if item[0].startswith("--") and item[0] not in cluster)
+    return dict(sorted(item for item, count in uses.items() if count >= MIN_COMMON_USES))
+
+
+def _shared_rows(parser: argparse.ArgumentParser) -> Rows:
+    """Return the rows that all subcommands of a command have."""
+    tables = [_rows(subcommand) for subcommand in _subcommands(parser).values()]
+    return {key: row for rows in tables for key, row in rows.items() if all(row == one.get(key) for one in tables)}
+
+
+def _own_rows(subcommand: argparse.ArgumentParser, shared: Rows) -> Rows:
+    return {key: row for key, row in _rows(subcommand).items() if key not in shared}
+
+
+def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows, common: Rows) -> Iterator[str]:
     """Yield the entries of a command and its subcommands. Options that all of those share are listed once."""
     subcommands = _subcommands(parser)
-    tables = [_rows(subcommand) for subcommand in subcommands.values()]
-    shared = {key: row for rows in tables for key, row in rows.items() if all(row == one.get(key) for one in tables)}
+    shared = _shared_rows(parser)
     usage = _usage(f"palm {name}", parser)
     yield f"### palm {name}\n"
-    yield f"```text\n{usage}{' SUBCOMMAND' if subcommands else ''} [options]\n```\n"
+    yield from _synopsis([usage + (" SUBCOMMAND" if subcommands else "")], f"palm {name}")
     yield _sentence(SUBCOMMANDS[name])
-    if shared:
-        yield "These arguments apply to all of its subcommands:\n"
-    yield from _arguments(_rows(parser) | shared, cluster)
+    yield from _arguments(_rows(parser) | shared, cluster, common, has_subcommands=bool(shared))
     if name in RULES:
         pages = (posixpath.normpath(f"docs/reference/{page}") for page in RULES[name].split())
         yield f"See also: {'; '.join(pages)}.\n"
@@ -85,19 +109,32 @@ def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows) -> Itera
         if word != spellings[0]:
             continue
         yield f"#### palm {name} {word}\n"
-        synopsis = "".join(_usage(f"{usage} {spelling}", subcommand) + " [options]\n" for spelling in spellings)
-        yield f"```text\n{synopsis}```\n"
+        yield from _synopsis([_usage(f"{usage} {one}", subcommand) for one in spellings], f"palm {name} {word}")
         yield _sentence(subcommand.description or _summaries(parser)[word])
-        yield from _arguments({key: row for key, row in _rows(subcommand).items() if key not in shared}, cluster)
+        yield from _arguments(_own_rows(subcommand, shared), cluster, common)
 
 
-def _arguments(rows: Rows, cluster: Rows) -> Iterator[str]:
+def _synopsis(usages: list[str], heading: str) -> Iterator[str]:
+    """Yield the ways to write a command, unless the only one is its heading."""
+    if usages != [heading]:
+        yield "```text\n" + "".join(f"{usage} [options]\n" for usage in usages) + "```\n"
+
+
+def _arguments(rows: Rows, cluster: Rows, common: Rows, *, has_subcommands: bool = False) -> Iterator[str]:
+    """Yield a table of a command's own arguments, and a sentence with links to the others."""
     connects = rows.get("--etcd") == cluster["--etcd"]
-    own = [row for name, row in rows.items() if not (connects and row == cluster.get(name))]
+    elsewhere = common | cluster if connects else common
+    own = [row for name, row in rows.items() if row != elsewhere.get(name)]
+    links = [f"[`{name}`](#common-options)" for name, row in rows.items() if row == common.get(name)]
+    if connects:
+        links.append("the [cluster options](#cluster-options)")
+    if own and has_subcommands:
+        yield "These arguments apply to all of its subcommands:\n"
     if own:
         yield _table(own)
-    if connects:
-        yield "The command takes the [cluster options](#cluster-options).\n"
+    if links:
+        listed = " and ".join(filter(None, [", ".join(links[:-1]), links[-1]]))
+        yield f"{'Every subcommand' if has_subcommands else 'The command'} takes {listed}.\n"
 
 
 def _groups(parser: argparse.ArgumentParser) -> list[argparse._SubParsersAction[argparse.ArgumentParser]]:
