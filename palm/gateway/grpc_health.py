@@ -2,6 +2,11 @@
 
 Probes have no token. So an answer holds only a status, a request never reaches the cluster, and everything that a
 caller can make the gateway keep is limited here, apart from the memory and the slots of real calls.
+
+The gateway receives only `RECEIVE_SLOTS` requests at a time, for half a second each, and takes the newest first, so
+that stalled requests do not delay a probe. A service's status comes from the gateway's copy of the registry, and from a
+report that it requests from each instance every second. An instance counts until it reports that no function can run,
+so one that starts unhealthy counts for a moment.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ is *stalled* once it has waited `MAX_SILENCE_S` for its next statement.
 A session's id does not tell whose it is, because poolers share sessions. Each write transaction of a job, a table or a
 dispatcher therefore has a *label*: a shared advisory lock, which every role sees in `pg_locks`.
 A process looks only for the labels of work that it takes over, from another process or from its own lost connection.
+
+One case escapes both the timeout and this module. After a `SELECT` with a function that it has not cached, Pgpool-II
+runs a query of its own, which leaves the session `idle in transaction`. A Flush message then stops the timeout without
+changing that state. PALM sends one only after every 32nd statement of a pipeline, so the request must break off exactly
+there.
 """
 
 from __future__ import annotations

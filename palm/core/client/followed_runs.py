@@ -4,6 +4,10 @@ An instance that pauses for a few seconds makes the client send its message to a
 results, only the first run can complete the answer that the reader has begun. That run often continues. But if it has
 stopped, nothing would tell the client: the second run holds the message, and may never end. So the client asks the
 first instance at every heartbeat, with a query that every release answers, and gives up when the run is over.
+
+The client gives up at once if the instance dies, or returns the message for a retry. The constants below have the other
+cases. A leader discards the answer of a worker that has lost its lease. If that worker registers again in time, the
+reader therefore gets the error only when the first run has ended.
 """
 
 from __future__ import annotations

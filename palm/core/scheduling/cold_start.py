@@ -3,6 +3,11 @@
 A call that goes elsewhere blocks another instance and evicts one of its models, so misses cause further misses. A call
 therefore queues at its first choice for several times the cost of a miss. Overlapping calls with one key are usual
 behind a load, so a key is hot only if it keeps its instance overloaded for longer than a load explains.
+
+Calls queue at their first choice even beyond the send window, because all callers gather behind one load. A call goes
+to an idle instance only if its own has finished nothing for twice `cold_start` plus 100 ms, or if calls wait there for
+eight times `cold_start`. A key is hot once it has had over 40% of an overloaded instance's calls for twice
+`cold_start`. Until then one instance serves it.
 """
 
 from __future__ import annotations

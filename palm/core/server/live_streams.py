@@ -10,6 +10,9 @@ A stream is in one of these states. In each, the end of its job removes it.
 
 The outcome is held back while a stream is finished, so it cannot overtake a result. A stopped stream ends with a cut
 instead of an outcome, because its generator may be blocked, or may return normally when it sees the cancellation.
+
+A running stream does not count as a long call, and a finished one frees its slot. Stopping a stream cancels its
+generator.
 """
 
 from __future__ import annotations

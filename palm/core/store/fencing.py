@@ -8,6 +8,12 @@ fencing token (`Origin.token`) is the version that the store had when the proces
 A write with an outdated fencing token is rejected only if it would undo newer work. If a write has an outdated token
 but would not undo newer work, the write is accepted. Rejecting a harmless write would cause a needless failure, because
 the message that caused the write may still be unfinished.
+
+For each job, the replicated state records its *owner* (the process with the highest fencing token) and the sequence
+number of the last message that caused a write. A write with an outdated token is refused if its sequence number is
+lower than the recorded one, or equal to it although the store has changed since. A former owner becomes the owner again
+if it keeps writing with higher sequence numbers than the new one, or receives messages that were sent after the
+takeover.
 """
 
 from __future__ import annotations

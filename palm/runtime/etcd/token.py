@@ -4,6 +4,10 @@ etcd forgets a token when it restarts, or when the token has been unused for `--
 requests fail at once, and they all wait for one login. A login costs etcd 0.1 s of CPU time, even if its sender has
 stopped waiting. It therefore runs in the background and on a connection of its own, where the timeouts of other
 requests cannot interrupt it.
+
+A token names the position in etcd's log at which it was issued, and etcd holds a request unanswered until its log has
+reached that position. A restore starts the log afresh. After a timeout, the client therefore sends one read without its
+token and one with it, and drops the token if only the first is answered.
 """
 
 from __future__ import annotations

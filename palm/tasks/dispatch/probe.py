@@ -2,6 +2,12 @@
 
 It is part of the heartbeat, because a transaction of its own would take six more statements. It also reads everything
 that a lost notice could have said, so that such a task does not have to wait for a sweep after the probe.
+
+The answer covers ready, delayed and unchecked tasks. A sweep follows only for other work, such as a takeover or a
+deletion. There is no probe while searches are slow or another transaction holds a snapshot, because it would delay the
+heartbeat. Sweeps also continue while any task with `when` waits for its parents, or one of this server's pipelines is
+at another server's stage. After two probes in a row have needed a sweep, the dispatcher therefore stops probing for
+30 s.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ that other workers have built. If `map` raises, its message fails. If the reduce
 because either argument may be the bad one.
 
 The loops run once for each pair, so they call the reduce function directly, and leave only failures to helpers.
+
+A value that has been copied is compared with its copy. The function's result is copied only if a type changes or
+something else refers to it, and is checked when its table is encoded.
 """
 
 from __future__ import annotations
