@@ -26,8 +26,6 @@ def run_server(server: Callable[[], object], name: str | None = None, functions:
         if __name__ == "__main__":
             run_server(Text, "text", ["upper"])
 
-    To pass arguments to the class, give a factory, as in `run_server(lambda: Guests(os.environ["TABLE"]), "guests")`.
-
     `palm run server.py` runs the file's `if __name__ == "__main__"` block. `palm run server.py:Class` skips it, unless
     the file uses `run_server` or the block defines the class. `palm run module:Class` never runs it.
     """

@@ -12,7 +12,7 @@ import re
 import textwrap
 from functools import cached_property
 from pathlib import Path
-from typing import Any, ForwardRef, Iterator, NamedTuple
+from typing import Any, ForwardRef, Iterable, Iterator, NamedTuple
 
 from . import commands
 
@@ -115,8 +115,8 @@ FIRST_MEMBERS = ("call", "map", "run", "enqueue")
 """The recommended ways to send work, which come before a client's other members."""
 
 SIGNATURE_WIDTH = 80
-MIN_REPEATED_WORDS = 10
-"""An argument's description of this length is printed once for each class, and later methods link to it."""
+MIN_REPEATED_WORDS = 11
+"""An argument's description of this length is printed once on each page, and later entries link to it."""
 
 PROPERTIES = (property, cached_property)
 LISTS = ("Args", "Attributes", "Raises")
@@ -124,7 +124,7 @@ SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 PAGE_PATH = re.compile(r"docs/((?:reference/)?[\w-]+\.md)(?:#([\w-]+))?")
 ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
-TWIN = re.compile(r"See\s+`(\w+)\.(\w+)`")
+TWIN = re.compile(r"See\s+`(\w+\.\w+)`")
 """How the docstring of an asyncio method names the method that documents it."""
 
 
@@ -228,9 +228,10 @@ def _page(topic: Topic, headings: dict[str, str], values: dict[str, Any]) -> str
     origin = f"These names are in `{topic.module}`. " if topic.module else ""
     links = f"See also the [guide](../{topic.guide}.md), and the [types in signatures](types.md)."
     parts = [f"# {topic.title}\n", f"{origin}{links}\n"]
+    described: dict[tuple[str, str], str] = {}
     for name, heading in headings.items():
         parts.append(f"## {heading}\n")
-        parts += _entry(name, values)
+        parts += _entry(name, values, described)
     return "\n".join(parts)
 
 
@@ -251,36 +252,38 @@ def _is_exception(value: Any) -> bool:
     return inspect.isclass(value) and issubclass(value, Exception)
 
 
-def _entry(name: str, values: dict[str, Any]) -> Iterator[str]:
+def _entry(name: str, values: dict[str, Any], described: dict[tuple[str, str], str]) -> Iterator[str]:
     value = values[name]
+    blocking = name.removeprefix("Async")
     if _is_exception(value):
         yield f"Subclass of `{value.__bases__[0].__name__}`.\n"
     if has_signature(name, value):
-        yield f"```text\n{_signature(name, value)}\n```\n"
-    yield _markdown(value)
+        yield f"```text\n{_signature(name, value, values[blocking] if blocking != name else None)}\n```\n"
+    yield _markdown(value, _repeated_arguments(name, value, described))
     if name in WITHOUT_MEMBERS:
         return
     first = FIRST_MEMBERS if name.endswith("Client") else ()
     methods = dict(sorted(members(value), key=lambda pair: (*first, pair[0]).index(pair[0])))
-    blocking = name.removeprefix("Async")
     alike = [member for member, method in methods.items() if blocking != name and _is_only_awaited(method, values)]
     if alike:
         links = ", ".join(f"[`{member}`]({_member_address(f'{blocking}.{member}', name)})" for member in alike)
         yield f"These methods are the same as in `{blocking}`, except that you await them: {links}.\n"
-    described: dict[tuple[str, str], str] = {}
     for member, method in methods.items():
         if member in alike:
             continue
         yield f"### {name}.{member}\n"
         yield f"```text\n{_signature(member, method, _twin_of(method, values))}\n```\n"
         text = _markdown(method, _repeated_arguments(f"{name}.{member}", method, described))
-        yield TWIN.sub(lambda match: f"See {_member_link(f'{match[1]}.{match[2]}', name)}", text)
+        yield TWIN.sub(lambda twin: f"See [`{twin[1]}`]({_member_address(twin[1], name)})", text)
 
 
 def _twin_of(method: object, values: dict[str, Any]) -> Any:
     """Return the method to which a docstring refers instead of having sections of its own, or None."""
     twin = TWIN.search(_docstring(method))
-    return getattr(values[twin[1]], twin[2]) if twin and not sections(method) else None
+    if twin is None or sections(method):
+        return None
+    owner, member = twin[1].split(".")
+    return getattr(values[owner], member)
 
 
 def _is_only_awaited(method: Any, values: dict[str, Any]) -> bool:
@@ -292,25 +295,21 @@ def _is_only_awaited(method: Any, values: dict[str, Any]) -> bool:
     return len(sentences) == 1 and inspect.signature(method) == inspect.signature(twin)
 
 
-def _repeated_arguments(heading: str, method: object, described: dict[tuple[str, str], str]) -> dict[str, str]:
-    """Return a link for each argument that an earlier method has described in the same words.
+def _repeated_arguments(heading: str, value: object, described: dict[tuple[str, str], str]) -> dict[str, str]:
+    """Return a link for each argument that an earlier entry of the page has described in the same words.
 
-    `described` has the heading of the first method with each argument and description, and gets the new ones.
+    `described` has the heading of the first entry with each argument and description, and gets the new ones.
     """
     links = {}
-    for name, words in ITEM.findall(sections(method).get("Args", "")):
+    for name, words in ITEM.findall(sections(value).get("Args", "")):
         first = described.setdefault((name, " ".join(words.split())), heading)
         if first != heading and len(words.split()) >= MIN_REPEATED_WORDS:
-            links[name] = _member_link(first, heading.rpartition(".")[0])
+            links[name] = f"[`{first}`](#{anchor(first)})"
     return links
 
 
-def _member_link(heading: str, origin: str) -> str:
-    """Return a link to a heading such as `Client.call`, from the page of the class `origin`."""
-    return f"[`{heading}`]({_member_address(heading, origin)})"
-
-
 def _member_address(heading: str, origin: str) -> str:
+    """Return the address of a heading such as `Client.call`, from the page of the class `origin`."""
     page_of = {name: page for page, topic in TOPICS.items() for name in topic.names.split()}
     page = page_of[heading.rpartition(".")[0]]
     return ("" if page == page_of[origin] else f"{page}.md") + f"#{anchor(heading)}"
@@ -319,8 +318,8 @@ def _member_address(heading: str, origin: str) -> str:
 def _signature(name: str, value: Any, original: Any = None) -> str:
     """Format a signature, or the type of a property, with the annotations as the source code spells them.
 
-    If a signature needs several lines, and has the same parameters as that of its twin `original`, it shows `...` in
-    their place.
+    If a signature needs several lines, and only its first parameter may differ from that of its twin `original`, it
+    shows `...` in place of the equal ones.
     """
     if isinstance(value, PROPERTIES):
         getter = value.fget if isinstance(value, property) else value.func
@@ -335,15 +334,18 @@ def _signature(name: str, value: Any, original: Any = None) -> str:
     line = opening + ", ".join(parameters) + closing
     if len(line) <= SIGNATURE_WIDTH:
         return line
-    if original and parameters == _parameters(inspect.signature(original), original):
-        return f"{opening}...{closing}"
+    if original:
+        own = _parameters(signature, value, hidden=_internal_names(original))
+        other = _parameters(inspect.signature(original), original)
+        if own[1:] == other[1:]:
+            return f"{opening}{'' if own == other else f'{own[0]}, '}...{closing}"
     return "\n".join([opening, *(f"    {parameter}," for parameter in parameters), closing])
 
 
-def _parameters(signature: inspect.Signature, owner: Any) -> list[str]:
+def _parameters(signature: inspect.Signature, owner: Any, hidden: Iterable[str] = ()) -> list[str]:
     """Format each parameter, and the markers `/` and `*`. Defaults that have no literal form become `...`."""
     shown = {name: one for name, one in signature.parameters.items() if name not in ("self", "cls")}
-    for name in _internal_names(owner):
+    for name in (*_internal_names(owner), *hidden):
         shown.pop(name, None)
     bare = inspect.Signature([one.replace(annotation=one.empty, default=one.empty) for one in shown.values()])
     texts = []

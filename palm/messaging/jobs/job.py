@@ -24,8 +24,7 @@ class Job(Generic[Result]):
     """A stream of messages sent along one route. Create it with `Client.job` and start it with `Client.submit`.
 
     Use the job to read its progress, wait for it or cancel it. The results come from the iterator that `submit`
-    returns. Closing that iterator cancels the job. So does dropping it once you have started iterating, so `break`
-    cancels the job unless a variable still refers to the iterator.
+    returns. `break` cancels the job unless a variable still refers to that iterator.
 
     If you never iterate, the job runs to completion and its results are discarded. The job starts discarding results as
     soon as you drop the unused iterator, call `wait`, close the client or exit the program.

@@ -54,18 +54,14 @@ def _needs_fault(name: str) -> Callable[[Rule], Rule]:
 class ModelMachine(PalmMachine):
     """A `PalmMachine` that checks that a server behaves like a plain sequential class, even under faults.
 
-    Three clients make overlapping calls, while faults hit the server, also inside its functions. Each example ends with
-    calls on the healed cluster. The history must be linearizable: some order of the calls, which keeps each one between
-    its start and its end, must make the model give the same answers. A call that failed may or may not have had its
-    effect.
+    Clients make overlapping calls while faults hit the server, and their history must be linearizable.
 
     Stores are durable, and each example is isolated as described under `palm_setup`.
 
     Attributes:
         server: The server class.
         model: A class with a method for each name in `calls`, which returns the right result or raises the right
-            `ApplicationError`. It gets the payload of an `rpc` function as keywords, and any other as one argument. A
-            method with a parameter `result` gets the server's answer instead, and judges it with `assert`.
+            `ApplicationError`. See docs/property-tests.md#writing-a-model.
         calls: A Hypothesis strategy for the payloads of each function, by the function's name.
         faults: The kinds of fault. The default is `kill`, `pause`, `delay` and `cut`, and the others are `jump-clock`
             and `cut-service`.

@@ -70,10 +70,9 @@ class PalmMachine(RuleBasedStateMachine):
     """A Hypothesis state machine that tests your server under random faults. To use it, subclass it and set the
     `server` and `route` attributes.
 
-    The built-in Hypothesis rules send jobs, crash, freeze and restart server instances, cut and restore network links,
-    and let time pass. You can add your own rules with `hypothesis.stateful.rule`. After every rule, the machine checks
-    that each message sent is accounted for as either finished or in flight. At the end of a test, the machine undoes
-    all faults, waits for every message to finish, and passes the results to the `judge` method for checking.
+    See docs/property-tests.md#jobs-with-palmmachine for the built-in Hypothesis rules. You can add your own with
+    `hypothesis.stateful.rule`. After every rule, the machine checks that each message sent is accounted for as either
+    finished or in flight. At the end, it passes the results to `judge`.
 
     To give the server a database, fake services or other servers, override `palm_setup`.
 
@@ -153,8 +152,7 @@ class PalmMachine(RuleBasedStateMachine):
           shared with the servers and is not reset, so clear it here.
 
         Unlike `palm check`, the machine starts no services by itself. Call `sim.postgres`, `sim.redis` or `sim.http`
-        for each service, and keep the client that `sim.redis` returns if your machine reads Redis. Only the
-        instances of `server` get faults.
+        for each service, and keep the client that `sim.redis` returns if your machine reads Redis.
 
         Args:
             sim: The simulation of this example, which has no servers yet.
