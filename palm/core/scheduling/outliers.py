@@ -6,9 +6,9 @@ no ejection, and the last remaining instance is never ejected. Each sender decid
 eject, based on the results that it receives.
 
 An instance becomes suspect after `MIN_FAILURES` consecutive failures of a function, or after one if it has never
-succeeded. Another instance is clearly better if its last message did not fail, and if at its recent failure rate, the
-chance of as many failures in a row is below `MAX_FALSE_POSITIVE_RATE`. An instance that has not answered yet counts as
-healthy, because a success may take longer than a failure.
+succeeded. A suspect is ejected only if another instance is clearly better: its last message did not fail, and at its
+recent failure rate, the chance of as many failures in a row is below `MAX_FALSE_POSITIVE_RATE`. An instance that has
+not answered yet counts as healthy, because a success may take longer than a failure.
 
 The ejection lasts only 100 ms, unless the suspect has failed twice while another instance was working. Otherwise the
 input may have been bad. An ejection for fewer than `MIN_FAILURES` also ends when the sender has been idle for a second.

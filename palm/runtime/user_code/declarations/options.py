@@ -238,8 +238,8 @@ def function(
             only be read with `stream`. It never runs again: if its instance stops, the reader gets `FateUnknown`.
         drain: With False, a graceful stop ends a live stream at once, after its results so far.
         prefetch: The seconds of background tasks, up to 1, that a worker may claim before it has slots for them. This
-            keeps it busy if the journal is far away. Calls and jobs are not affected. See
-            docs/tasks.md#prefetching-tasks for the price.
+            keeps it busy if the journal is far away. Calls and jobs are not affected. A crash counts against every
+            claimed task: see docs/tasks.md#prefetching-tasks.
 
     Returns:
         The method itself, with the options attached.

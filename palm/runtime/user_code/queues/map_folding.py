@@ -2,16 +2,15 @@
 
 A reduction must give the same result wherever its tables are cut, so the reduce function must not be able to tell a
 value that has stayed in memory from one that has been in a table. Each mutable value is therefore copied through its
-codec when `map` produces it. From then on only the fold refers to it, and the function may change it in place.
+codec when `map` produces it. From then on only the fold refers to it, and the function may change it in place. A value
+that differs from its copy raises `BadPair`, unless it was pickled. The reduce function's result is copied only if a
+type changes or something else refers to it, and is checked when its table is encoded.
 
 A worker does two things with a table. `add` and `encode_partials` build one from messages, and `merge` combines those
 that other workers have built. If `map` raises, its message fails. If the reduce function raises, only its key fails,
 because either argument may be the bad one.
 
 The loops run once for each pair, so they call the reduce function directly, and leave only failures to helpers.
-
-A value that has been copied is compared with its copy. The function's result is copied only if a type changes or
-something else refers to it, and is checked when its table is encoded.
 """
 
 from __future__ import annotations
