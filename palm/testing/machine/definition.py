@@ -23,6 +23,7 @@ class Definition:
 
     Attributes:
         may_raise: The names of the exceptions' classes.
+        may_raise_subclasses: Those names, and the names of their subclasses.
     """
 
     def __init__(self, machine: Any) -> None:  # the class may lack any attribute
@@ -42,7 +43,8 @@ class Definition:
         self.repeats = self._read_names("repeats", machine.repeats, calls)
         classes = machine.may_raise
         classes = [classes] if isinstance(classes, type | str) else classes
-        self.may_raise = {name for kind in classes for name in _names_of(kind)}
+        self.may_raise = {kind if isinstance(kind, str) else kind.__name__ for kind in classes}
+        self.may_raise_subclasses = {name for kind in classes for name in _names_of(kind)}
 
     def call(self, client: int, name: str, payload: object) -> Call:
         """Return a call that has not been made yet. Raises `BadRequest` if the server would refuse its payload."""
@@ -87,7 +89,7 @@ class Definition:
 
 
 def _names_of(kind: type | str) -> list[str]:
-    """Return the names of a class and its subclasses, because a client learns only the name of an exception's class."""
+    """Return the names of a class and its subclasses."""
     if isinstance(kind, str):
         return [kind]
     subclasses: list[type] = kind.__subclasses__()

@@ -24,7 +24,7 @@ class Transition(NamedTuple):
         state: The next state, or None if the call cannot give its answer in this state.
         prediction: The model's own answer in a one-item tuple, if it has given one.
         objection: Why a method with a parameter `result` has rejected the answer.
-        needs_lost_answer: Whether the model could not continue without the value of a lost answer.
+        needs_lost_answer: Whether the outcome may depend on the value of a lost answer.
     """
 
     state: Snapshot | None
@@ -130,7 +130,22 @@ class Model:
         transition = self._call_method(state, call)
         if transition.state is None and state.lost_answers and self._may_need_lost_answer(state, call):
             return Transition(None, needs_lost_answer=True)
+        if transition.state is not None and self._branches_on_own_answer(state, call, transition.state):
+            return transition._replace(needs_lost_answer=True)
         return transition
+
+    def _branches_on_own_answer(self, state: Snapshot, call: Call, after: Snapshot) -> bool:
+        """Whether the call's answer is lost, and might have had another effect, as with `if result == "ok"`."""
+        lost = self._lost.get(call)
+        if lost is None:
+            return False
+        earlier_uses, lost._equals_anything = lost._uses, True
+        try:
+            other = self._call_method(state, call).state
+        finally:
+            lost._equals_anything = False
+        is_compared = lost._uses > earlier_uses
+        return is_compared and (after == state or other not in (None, state, after))
 
     def _may_need_lost_answer(self, state: Snapshot, call: Call) -> bool:
         """Whether the model might accept the call's answer if it knew the lost answers in its state."""
@@ -213,8 +228,7 @@ class Model:
     def _accept_judged(
         self, returned: object, result: object, before: Snapshot, after: Snapshot, call: Call
     ) -> Transition:
-        is_echo = returned is result or (not isinstance(returned, bool) and _is_equal(returned, result))
-        if returned is not None and call.returned is not None and not is_echo:
+        if returned is not None and call.returned is not None and not _is_echo(returned, result):
             raise BadRequest(
                 f"the model has a bug: {self._name}.{call} returned {describe(returned)}, but a method with a "
                 "parameter `result` judges it with assert"
@@ -231,6 +245,10 @@ class Model:
             raise BadRequest(
                 f"the model {self._name} must be copied, but its state, a payload or a result cannot be: {error}"
             ) from error
+
+
+def _is_echo(returned: object, result: object) -> bool:
+    return returned is result or (not isinstance(returned, bool) and _is_equal(returned, result))
 
 
 def _is_answer_of(call: Call, prediction: object) -> bool:

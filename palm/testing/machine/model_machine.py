@@ -310,7 +310,11 @@ class ModelMachine(PalmMachine):
         assert call.error is not None, "the call has failed"
         classes = set(error_types_of(call.error))
         if isinstance(call.error, HandlerFailed):
-            classes.update([call.error.kind], *(run.error_types for run in call.runs[-1:]))
+            recorded = call.runs[-1].error_types if call.runs else ()
+            # A client learns only the class's own name, which an unrelated class may share, as with `TimeoutError`.
+            if not recorded and call.error.kind in self.__definition.may_raise_subclasses:
+                return True
+            classes.update([call.error.kind], recorded)
         return not classes.isdisjoint(self.__definition.may_raise)
 
     def __fail(self, report: str) -> None:

@@ -269,6 +269,19 @@ class Once:
         return [] if self.id is None else [1]
 
 
+class Sold(Queue):
+    """Only one answer has an effect, and it is not the first that is compared."""
+
+    def issue(self, result):
+        if result != 0 and result == 1:
+            self.values.append(1)
+
+
+class Tallied(Queue):
+    def issue(self, result):
+        self.values.append(1 if result == 1 else 0)
+
+
 PUSH = "push", None, {"value": 1}
 
 
@@ -286,6 +299,11 @@ PUSH = "push", None, {"value": 1}
         (Once, [("issue", ...), ("items", [1]), ("issue", 7)], NEEDS_LOST_ANSWER),
         (Catalog, [("issue", ...), PUSH, ("items", [])], Violation),
         (Listed, [("issue", ...), ("issue", 1), ("issue", 1)], Violation),
+        (Sold, [("issue", ...), ("items", [1])], NEEDS_LOST_ANSWER),
+        (Sold, [("issue", ...), ("items", [])], None),
+        (Sold, [("issue", 2), ("items", [1])], Violation),
+        (Tallied, [("issue", ...), ("items", [1])], NEEDS_LOST_ANSWER),
+        (Tallied, [("issue", ...), ("items", [0])], None),
         (Gate, [PUSH, ("issue", Empty())], None),
         (Gate, [("issue", Empty())], Violation),
         (Rising, [("issue", Empty())], Violation),

@@ -124,6 +124,15 @@ def test_may_raise_names_a_class_or_its_base(names):
         run(machine_with(server=servers.RaisingKv, may_raise=[KeyError]), [write(-1)])
 
 
+def test_may_raise_does_not_allow_a_namesake_of_a_subclass():
+    class LibraryError(Exception):
+        pass
+
+    namesake = type("Deadlock", (LibraryError,), {})
+    with pytest.raises(AssertionError, match=f"before any fault.*{namesake.__name__}"):
+        run(machine_with(server=servers.RaisingKv, may_raise={LibraryError}), [write(-1)])
+
+
 def test_enough_examples_begin_without_faults_to_find_an_exception_of_a_race():
     with pytest.raises(AssertionError, match="before any fault.*Deadlock"):
         generate(machine_with(server=servers.CollidingKv, repeats={"write"}), 60)
