@@ -4,9 +4,11 @@ tests/conformance/worlds/ordinary.py compares the usual cases with real processe
 """
 
 import _thread
+import asyncio
 import logging
 import sqlite3
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from types import SimpleNamespace
@@ -17,7 +19,7 @@ import redis
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm import RegisteredServer
+from palm import RegisteredServer, function
 from palm.sim.user_code.filesystem.sqlite_threads import MAX_SEARCHED_OBJECTS
 from palm.testing import Simulation, simulate
 
@@ -76,15 +78,42 @@ def in_both_threads(get_connection):
         return [sim.client().call(name, b"") for name in ("both.plain", "both.coroutine")]
 
 
-@pytest.mark.parametrize(
+each_thread_key = pytest.mark.parametrize(
     "identify",
     [
         lambda: threading.get_ident(),
         lambda: threading.get_native_id(),
         lambda: threading.current_thread(),
+        lambda: threading.current_thread().name,
         lambda: _thread.get_ident(),
     ],
 )
+
+
+@each_thread_key
+@pytest.mark.parametrize("name", ["pooled", "offloaded"])
+def test_threads_of_a_pool_get_their_own_connections(identify, name):
+    connections = {}
+
+    def query():
+        db = connections.setdefault(str(identify()), sqlite3.connect(":memory:"))
+        time.sleep(1)  # simulated, so that the calls overlap
+        return outcome_of(db.execute, "SELECT 1")
+
+    class Pool(RegisteredServer):
+        @function(concurrency=3)
+        def pooled(self, _):
+            return query()
+
+        async def offloaded(self, _):
+            return await asyncio.to_thread(query)
+
+    with simulate(Pool) as sim:
+        outcomes = list(sim.client().map([b""] * 3, f"pool.{name}"))
+    assert (outcomes, len(connections)) == ([b"allowed"] * 3, 3)
+
+
+@each_thread_key
 def test_coroutine_gets_its_own_connection_under_a_key_made_from_the_thread(identify):
     connections = {}
     outcomes = in_both_threads(lambda: connections.setdefault(str(identify()), sqlite3.connect(":memory:")))

@@ -28,7 +28,7 @@ from palm.sim.services.transport import open_transport, upgrade_to_tls
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess, remove_from_weak_dictionaries, silence_finalizers
 from palm.sim.user_code.concurrency.stacks import greenlet
-from palm.sim.user_code.concurrency.threads import thread_identity
+from palm.sim.user_code.concurrency.threads import pool_thread_identity
 from palm.sim.user_code.concurrency.unwinding import close_completely
 from palm.sim.user_code.effects import Process
 from palm.sim.user_code.environment import Environment
@@ -204,7 +204,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             else:
                 self.call_soon(_end, future, future.set_result, result)
 
-        self._environment.start_thread(run, thread_identity(self._scheduler, "asyncio"))
+        self._environment.start_thread(run, pool_thread_identity(self._scheduler, "asyncio"))
         return future
 
     def set_default_executor(self, executor: Any) -> None:
