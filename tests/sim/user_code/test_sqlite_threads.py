@@ -113,6 +113,26 @@ def test_threads_of_a_pool_get_their_own_connections(identify, name):
     assert (outcomes, len(connections)) == ([b"allowed"] * 3, 3)
 
 
+@settings(max_examples=10, deadline=None)
+@given(st.lists(st.integers(1, 4), min_size=2, max_size=5))
+def test_pool_has_as_many_thread_names_as_calls_at_once(batches):
+    names = set()
+
+    def query():
+        names.add(threading.current_thread().name)
+        time.sleep(1)  # simulated, so that the calls overlap
+
+    class Pool(RegisteredServer):
+        async def offloaded(self, _):
+            for size in batches:
+                await asyncio.gather(*(asyncio.to_thread(query) for _ in range(size)))
+            return b""
+
+    with simulate(Pool) as sim:
+        sim.client().call("pool.offloaded", b"")
+    assert len(names) == max(batches)
+
+
 @each_thread_key
 def test_coroutine_gets_its_own_connection_under_a_key_made_from_the_thread(identify):
     connections = {}

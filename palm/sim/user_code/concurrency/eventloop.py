@@ -28,10 +28,10 @@ from palm.sim.services.transport import open_transport, upgrade_to_tls
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess, remove_from_weak_dictionaries, silence_finalizers
 from palm.sim.user_code.concurrency.stacks import greenlet
-from palm.sim.user_code.concurrency.threads import pool_thread_identity
+from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.concurrency.unwinding import close_completely
 from palm.sim.user_code.effects import Process
-from palm.sim.user_code.environment import Environment
+from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.origin import INHERITED, current_origin
 from palm.sim.user_code.unsupported.refusals import NO_NETWORK
 from palm.sim.user_code.unsupported.refused_calls import refusal
@@ -194,9 +194,14 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             return asyncio.wrap_future(executor.submit(func, *args), loop=self)
         future = self.create_future()
         origin = current_origin()
+        thread = thread_identity(self._scheduler, "asyncio")
 
         def run() -> None:
             INHERITED.set(origin)
+            # Programs key connections by this name. Like a native id, it is unique among running threads, and reused.
+            environment = current_environment()
+            assert environment is not None, "a simulated thread has an environment"
+            thread.name = f"asyncio_{environment.native_id}"
             try:
                 result = func(*args)
             except (Exception, asyncio.CancelledError) as error:  # the future carries it to the caller
@@ -204,7 +209,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             else:
                 self.call_soon(_end, future, future.set_result, result)
 
-        self._environment.start_thread(run, pool_thread_identity(self._scheduler, "asyncio"))
+        self._environment.start_thread(run, thread)
         return future
 
     def set_default_executor(self, executor: Any) -> None:

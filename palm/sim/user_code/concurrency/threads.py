@@ -197,12 +197,6 @@ def thread_identity(process: Process, name: str) -> threading.Thread:
     return _unstarted_thread(name, process.state.next_serial())
 
 
-def pool_thread_identity(process: Process, pool: str) -> threading.Thread:
-    """Like `thread_identity`, for one of a pool's threads. Programs use their names as keys, so each has its own."""
-    serial = process.state.next_serial()
-    return _unstarted_thread(f"{pool}_{serial}", serial)
-
-
 def _unstarted_thread(name: str, ident: int) -> threading.Thread:
     with outside_user_code():
         thread = threading.Thread(name=name)
