@@ -210,11 +210,27 @@ def record_error(execution: Execution, error: BaseException) -> str:
         text = f"{text}: {error}".removesuffix(": ").partition("\n")[0][:200]
     execution.line = _raised_at(error) or execution.line
     execution.error_types = error_types_of(error)
+    execution.error_classes = error_classes_of(error)
     return text
 
 
 def error_types_of(error: BaseException) -> tuple[str, ...]:
     return tuple(kind.__name__ for cause in causes(error) for kind in type(cause).__mro__)
+
+
+def error_classes_of(error: BaseException) -> tuple[str, ...]:
+    """Return the full names of the classes of an exception, and of those that it wraps with `raise ... from`.
+
+    Unlike `error_types_of`, this leaves out an exception whose handler merely failed.
+    """
+    chain = [error]
+    while (cause := chain[-1].__cause__) is not None and not any(cause is seen for seen in chain):
+        chain.append(cause)
+    return tuple(full_name_of(kind) for link in chain for kind in type(link).__mro__)
+
+
+def full_name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def report_blocking(kind: str, description: str) -> None:

@@ -12,6 +12,7 @@ from palm.errors import BadRequest, did_you_mean
 from palm.messaging.remote import RemoteMethod, inspect_method
 from palm.payloads.codecs import encode_value, form_of_value
 from palm.runtime.user_code.declarations.signatures import default_name
+from palm.sim.timeline.functions import full_name_of
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.model import check_model
 
@@ -22,8 +23,8 @@ class Definition:
     """The validated attributes of a machine. Raises `BadRequest` for a wrong one.
 
     Attributes:
-        may_raise: The names of the exceptions' classes.
-        may_raise_subclasses: Those names, and the names of their subclasses.
+        may_raise: The full names of the exceptions' classes, or the strings that the user has given.
+        may_raise_subclasses: The short names of those classes and of their subclasses.
     """
 
     def __init__(self, machine: Any) -> None:  # the class may lack any attribute
@@ -43,7 +44,7 @@ class Definition:
         self.repeats = self._read_names("repeats", machine.repeats, calls)
         classes = machine.may_raise
         classes = [classes] if isinstance(classes, type | str) else classes
-        self.may_raise = {kind if isinstance(kind, str) else kind.__name__ for kind in classes}
+        self.may_raise = {kind if isinstance(kind, str) else full_name_of(kind) for kind in classes}
         self.may_raise_subclasses = {name for kind in classes for name in _names_of(kind)}
 
     def call(self, client: int, name: str, payload: object) -> Call:

@@ -88,6 +88,8 @@ def _needs_lost_answer(model: Model, calls: Sequence[Call]) -> bool:
         if transition.needs_lost_answer:
             if call.returned is not None or state.lost_answers:
                 return True
+            if transition.state is not None and call in calls:  # it was accepted, but might have had another effect
+                return True
             stuck.add(call)
         elif call.returned is None and transition.state not in (None, state):
             accepting.add(call.function.name)

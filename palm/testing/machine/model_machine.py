@@ -18,7 +18,7 @@ from hypothesis.stateful import initialize, precondition, rule
 
 from palm.errors import ApplicationError, HandlerFailed
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.timeline.functions import error_types_of
+from palm.sim.timeline.functions import error_classes_of
 from palm.testing import notes, rules
 from palm.testing.machine.callers import Callers
 from palm.testing.machine.definition import Definition
@@ -308,14 +308,15 @@ class ModelMachine(PalmMachine):
 
     def __is_allowed(self, call: Call) -> bool:
         assert call.error is not None, "the call has failed"
-        classes = set(error_types_of(call.error))
+        classes = set(error_classes_of(call.error))
         if isinstance(call.error, HandlerFailed):
-            recorded = call.runs[-1].error_types if call.runs else ()
+            recorded = call.runs[-1].error_classes if call.runs else ()
             # A client learns only the class's own name, which an unrelated class may share, as with `TimeoutError`.
             if not recorded and call.error.kind in self.__definition.may_raise_subclasses:
                 return True
-            classes.update([call.error.kind], recorded)
-        return not classes.isdisjoint(self.__definition.may_raise)
+            classes.update(recorded)
+        short_names = {name.rpartition(".")[2] for name in classes}
+        return not self.__definition.may_raise.isdisjoint(classes | short_names)
 
     def __fail(self, report: str) -> None:
         __tracebackhide__ = True

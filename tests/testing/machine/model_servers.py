@@ -69,6 +69,18 @@ class RaisingKv(Kv):
             raise Deadlock
 
 
+class HandlingKv(RaisingKv):
+    """Wraps the exception for -1, and has a bug in its handler for other negative numbers."""
+
+    def write(self, value: int) -> None:
+        try:
+            super().write(value)
+        except Deadlock as error:
+            if value == -1:
+                raise RuntimeError("try again") from error
+            self.rolback()
+
+
 class CollidingKv(Kv):
     """Raises if two writes overlap."""
 

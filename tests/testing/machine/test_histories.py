@@ -282,6 +282,14 @@ class Tallied(Queue):
         self.values.append(1 if result == 1 else 0)
 
 
+class Rationed(Queue):
+    """Compares the answer only in some states."""
+
+    def issue(self, result):
+        if not self.values or result == 1:
+            self.values.append(1)
+
+
 PUSH = "push", None, {"value": 1}
 
 
@@ -304,6 +312,8 @@ PUSH = "push", None, {"value": 1}
         (Sold, [("issue", 2), ("items", [1])], Violation),
         (Tallied, [("issue", ...), ("items", [1])], NEEDS_LOST_ANSWER),
         (Tallied, [("issue", ...), ("items", [0])], None),
+        (Rationed, [("issue", ...), ("issue", ...), ("items", [1, 1])], NEEDS_LOST_ANSWER),
+        (Rationed, [("issue", 2), ("issue", 2), ("items", [1, 1])], Violation),
         (Gate, [PUSH, ("issue", Empty())], None),
         (Gate, [("issue", Empty())], Violation),
         (Rising, [("issue", Empty())], Violation),

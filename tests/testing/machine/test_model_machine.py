@@ -133,6 +133,19 @@ def test_may_raise_does_not_allow_a_namesake_of_a_subclass():
         run(machine_with(server=servers.RaisingKv, may_raise={LibraryError}), [write(-1)])
 
 
+def test_may_raise_does_not_allow_a_namesake_of_its_class():
+    namesake = type("OSError", (Exception,), {})
+    with pytest.raises(AssertionError, match="before any fault.*Deadlock"):
+        run(machine_with(server=servers.RaisingKv, may_raise={namesake}), [write(-1)])
+
+
+def test_may_raise_allows_a_wrapper_but_no_bug_in_a_handler():
+    machine = machine_with(server=servers.HandlingKv, may_raise={servers.Deadlock})
+    run(machine, [write(-1)])
+    with pytest.raises(AssertionError, match="before any fault.*AttributeError"):
+        run(machine, [write(-2)])
+
+
 def test_enough_examples_begin_without_faults_to_find_an_exception_of_a_race():
     with pytest.raises(AssertionError, match="before any fault.*Deadlock"):
         generate(machine_with(server=servers.CollidingKv, repeats={"write"}), 60)
