@@ -117,6 +117,9 @@ def public_value(name: str) -> Any:
 
 def _import(module: str) -> ModuleType:
     with _importing, _original_date_classes():
+        # Python would lock the module before its package, and deadlock with a thread that imports the package, as
+        # pickle does.
+        import_module(module.rpartition(".")[0])
         return import_module(module)
 
 

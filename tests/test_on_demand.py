@@ -148,6 +148,23 @@ def test_threads_can_use_different_names_at_once() -> None:
     assert output_of(program) == str(len(palm.__all__))
 
 
+@pytest.mark.parametrize("name", ["Files", "Kafka", "Merge", "Query", "Table", "Run"])
+def test_no_module_is_locked_before_a_package_that_pickles_name(name: str) -> None:
+    """A thread that unpickles a connector locks them in the other order, so one thread got a `_DeadlockError`."""
+    program = f"""
+        from importlib._bootstrap import _module_locks
+
+        class Spy:
+            def find_spec(package, path, target=None):
+                if package in ("palm.connectors.files", "palm.connectors.kafka", "palm.named_jobs.merge"):
+                    print(*(module for module in _module_locks if module.startswith(package + ".")))
+
+        sys.meta_path.insert(0, Spy)
+        palm.{name}
+    """
+    assert output_of(program) == ""
+
+
 def test_fork_waits_for_the_import_of_another_thread() -> None:
     """The child would otherwise inherit the lock of a half-imported module."""
     program = """

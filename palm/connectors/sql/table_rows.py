@@ -6,6 +6,7 @@ from functools import cache
 from itertools import repeat
 from typing import Any, Callable, Iterable, Sequence
 
+import palm.connectors.files  # noqa: F401  # before its modules; `palm.on_demand` says why
 from palm.connectors.files.formats.writers import foreign_columns
 from palm.connectors.row_order import Cells
 from palm.connectors.sql.column_mapping import for_postgres, for_sqlite, in_json_form

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from palm.connectors.kafka.connector import Kafka, is_followed
+from palm.connectors.kafka import Kafka  # before its modules; `palm.on_demand` says why
+from palm.connectors.kafka.connector import is_followed
 from palm.connectors.sql.query import Query
 from palm.named_jobs.connector import FileConnector
 from palm.named_jobs.iterable_sources import SequenceSource
