@@ -310,11 +310,13 @@ class ModelMachine(PalmMachine):
         assert call.error is not None, "the call has failed"
         classes = set(error_classes_of(call.error))
         if isinstance(call.error, HandlerFailed):
-            recorded = call.runs[-1].error_classes if call.runs else ()
-            # A client learns only the class's own name, which an unrelated class may share, as with `TimeoutError`.
-            if not recorded and call.error.kind in self.__definition.may_raise_subclasses:
+            kind = call.error.kind
+            if call.runs and call.runs[-1].error_types[:1] == (kind,):
+                classes.update(call.runs[-1].error_classes)
+            elif kind == "TimeoutError":  # the function has not raised it, but has overrun its `timeout`
+                classes.update(error_classes_of(TimeoutError()))
+            elif kind in self.__definition.may_raise_subclasses:  # the timeline lacks the run, so only a name is known
                 return True
-            classes.update(recorded)
         short_names = {name.rpartition(".")[2] for name in classes}
         return not self.__definition.may_raise.isdisjoint(classes | short_names)
 

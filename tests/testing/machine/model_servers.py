@@ -81,6 +81,20 @@ class HandlingKv(RaisingKv):
             self.rolback()
 
 
+class LateKv(Kv):
+    @palm.rpc(timeout=1)
+    def write(self, value: int) -> None:
+        super().write(value)
+        time.sleep(2)
+
+
+class AsyncLateKv(Kv):
+    @palm.rpc(timeout=1)
+    async def write(self, value: int) -> None:
+        await self.astore.put("value", b"%d" % value)
+        await asyncio.sleep(2)
+
+
 class CollidingKv(Kv):
     """Raises if two writes overlap."""
 

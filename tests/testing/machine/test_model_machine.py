@@ -139,6 +139,17 @@ def test_may_raise_does_not_allow_a_namesake_of_its_class():
         run(machine_with(server=servers.RaisingKv, may_raise={namesake}), [write(-1)])
 
 
+@pytest.mark.parametrize("server", [servers.LateKv, servers.AsyncLateKv])
+def test_may_raise_takes_a_function_timeout_for_the_builtin_error(server):
+    class LibraryError(Exception):
+        pass
+
+    namesake = type("TimeoutError", (LibraryError,), {})
+    run(machine_with(server=server, may_raise={TimeoutError}), [write(1)])
+    with pytest.raises(AssertionError, match=f"before any fault.*{namesake.__name__}"):
+        run(machine_with(server=server, may_raise={LibraryError}), [write(1)])
+
+
 def test_may_raise_allows_a_wrapper_but_no_bug_in_a_handler():
     machine = machine_with(server=servers.HandlingKv, may_raise={servers.Deadlock})
     run(machine, [write(-1)])
