@@ -64,7 +64,9 @@ def served(shop: Generated) -> Iterator[Served]:
 
 @pytest.fixture(scope="module")
 def channel(served: Served) -> Iterator[grpc.Channel]:
-    with grpc.insecure_channel(address(served), [("grpc.max_receive_message_length", -1)]) as opened:
+    # The client's adaptive window would hold a varying number of a paused stream's results.
+    options = [("grpc.http2.bdp_probe", 0), ("grpc.max_receive_message_length", -1)]
+    with grpc.insecure_channel(address(served), options) as opened:
         yield opened
 
 

@@ -84,6 +84,7 @@ def regressions_since(release: str, options: list[str]) -> list[str]:
         extract(release, folder)
         configure_django_project(folder)
         allow_new_metrics(folder)
+        disable_adaptive_window(folder)
         replace_fork_server(folder)
         shutil.rmtree(folder / "palm")
         shutil.copytree(ROOT / "palm", folder / "palm")
@@ -109,6 +110,13 @@ def allow_new_metrics(folder: Path) -> None:
     """Require the metrics that the release's manual lists, instead of exactly those."""
     if (test := folder / "tests/gateway/test_prometheus.py").exists():
         test.write_text(test.read_text().replace(".read_text())) == exported", ".read_text())) <= exported"))
+
+
+def disable_adaptive_window(folder: Path) -> None:
+    """Keep gRPC's client from buffering a varying number of results, which a test counts against the gateway."""
+    if (test := folder / "tests/gateway/test_stubs.py").exists():
+        options = '[("grpc.max_receive_message_length", -1)]) as opened'
+        test.write_text(test.read_text().replace(options, '[("grpc.http2.bdp_probe", 0), ' + options[1:]))
 
 
 def replace_fork_server(folder: Path) -> None:
