@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import REPOSITORY, Fleet, answer_of, python_path
 
-COMMIT = "17c15eb6"
-"""Release 0.13.0."""
+COMMIT = "5bec54d8"
+"""Release 0.14.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

@@ -33,7 +33,18 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.parametrize(
         "release",
-        ["17c15eb6", "95bdca75", "05a6e51a", "4063a9e8", "d30bc01d", "2e9dc402", "24c9d519", "22b156fa", "b3be1ae2"],
+        [
+            "5bec54d8",
+            "17c15eb6",
+            "95bdca75",
+            "05a6e51a",
+            "4063a9e8",
+            "d30bc01d",
+            "2e9dc402",
+            "24c9d519",
+            "22b156fa",
+            "b3be1ae2",
+        ],
     ),
 ]
 

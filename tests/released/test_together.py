@@ -34,8 +34,9 @@ RELEASES = [
     "05a6e51a",
     "95bdca75",
     "17c15eb6",
+    "5bec54d8",
 ]
-"""The commits of all releases, from 0.1.0 to 0.13.0."""
+"""The commits of all releases, from 0.1.0 to 0.14.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
