@@ -61,7 +61,11 @@ class Rates:
         if rate <= MAX_STORED_RATE:
             self._unstored[name] = _caught_up(min(self._last_start(name) + 1 / rate, tx.now), tx.now)
         start = _caught_up(self._share_free_at.get(name, tx.now), tx.now)
-        self._share_free_at[name] = start + self._workers / rate
+        self._share_free_at[name] = start + self.interval_s(rate)
+
+    def interval_s(self, rate: float) -> float:
+        """Return the time between the starts on one worker."""
+        return self._workers / rate
 
     def store(self, tx: TaskTransaction) -> Queries[set[str]]:
         """Store the new starts. Returns the names whose tasks must not start, because another worker was quicker."""

@@ -107,6 +107,8 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     """The functions that take no messages while the instance is `unhealthy`. Releases up to 0.4.0 do not list them."""
     registration_problem: str = ""
     """The reason why the instance cannot register, if any."""
+    held_by_rate: list[str] = []
+    """The functions and Django names whose tasks wait for their `rate`, although the instance has a free slot."""
 
 
 class CancelJob(Struct, tag="cancel"):

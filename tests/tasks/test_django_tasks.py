@@ -251,3 +251,13 @@ def test_backlog_of_a_key_with_a_limit_holds_up_no_other_task(has_paused_name: b
             task.result()
         order = [id for _, _, id in STARTS]
         assert max(order.index(task.id) for task in others) < 30
+
+
+def test_worker_reports_the_names_that_their_rate_holds_back() -> None:
+    with Simulation(seed=1) as sim:
+        sim.serve(worker, name="django", functions=["run"])
+        client = sim.client()
+        enqueue(client, ["shop.a", "shop.limited"] * 30)
+        for expected in ["shop.limited"], []:
+            sim.run(6)
+            assert [status.report.held_by_rate for status in client.survey()] == [expected]

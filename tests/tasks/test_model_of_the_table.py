@@ -591,7 +591,7 @@ class Namespace:
             old.roster.leave(tx, holds_claims=False)
         new = self.dispatchers[self.dispatchers.index(old)] = self.new_dispatcher(old.server)
         with new.transaction() as tx:
-            assert new.claims.take_over(tx) == (len(running) if how == "die" else 0)
+            assert sorted(new.claims.take_over(tx)) == sorted(task.id for task in running if how == "die")
         new.sweep()
         for task in running:
             if how == "drain":

@@ -528,11 +528,11 @@ class Claims:
         found = yield [(f"SELECT number FROM palm_tasks WHERE {where}", values) for where, values in conditions]
         return any(found)
 
-    def take_over(self, tx: TaskTransaction) -> int:
-        """End the claims of the dispatchers that have been removed, and return how many of their tasks were running."""
-        count = tx.run(self._count_crashes(tx, PROCESS_DIED, _IS_ORPHAN, *self._server_key))
+    def take_over(self, tx: TaskTransaction) -> list[str]:
+        """End the claims of the dispatchers that have been removed, and return the ids of their running tasks."""
+        ids = tx.run(self._count_crashes(tx, PROCESS_DIED, _IS_ORPHAN, *self._server_key))
         tx.run(together(*(self._release(tx, where, tx.namespace) for where in _HAS_LOST_HOLDER)))
-        return count
+        return ids
 
     def later_servers(self, tx: TaskTransaction) -> Queries[list[str]]:
         """List the other servers that have tasks whose routes begin at this one."""
@@ -548,8 +548,11 @@ class Claims:
         sql = f"SELECT number FROM palm_tasks WHERE {is_away} AND state <> 'running' LIMIT {MAX_SWEEP_TASKS}"
         tx.update_waiting(GO_HOME, first_column(tx.execute(f"{sql} {tx.skip_locked}", values)))
 
-    def _count_crashes(self, tx: TaskTransaction, cause: str, where: str, *values: object) -> Queries[int]:
-        """Queue running tasks again after a crash, or fail those that have had too many. Returns their number."""
+    def _count_crashes(self, tx: TaskTransaction, cause: str, where: str, *values: object) -> Queries[list[str]]:
+        """Queue running tasks again after a crash, or fail those that have had too many.
+
+        Returns their ids. The likeliest causes come first: those with the most crashes, and then the last to start.
+        """
         rows = yield from query(
             f"SELECT number, crashes + 1, id, dispatcher, started_at FROM palm_tasks WHERE {where} {tx.skip_locked}",
             values,
@@ -558,8 +561,10 @@ class Claims:
         tasks_of = Counter(dispatcher for _, _, _, dispatcher, _ in rows)
         entries = []
         errors = {}
+        ranking = []
         for number, crashes, id, dispatcher, started_at in rows:
             entries.append((encode_try(tx.now, dispatcher, lost, started_at), number))
+            ranking.append((-crashes, -(started_at or 0), number, id))
             is_shared = cause == PROCESS_DIED and tasks_of[dispatcher] > 1
             max_crashes = MAX_SHARED_CRASHES if is_shared else MAX_CRASHES
             if crashes >= max_crashes:
@@ -574,7 +579,7 @@ class Claims:
         tx.fail(errors)
         state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
         yield from tx.change_waiting(state, first_column(rows), where="finished_at IS NULL")
-        return len(rows)
+        return [id for *_, id in sorted(ranking)]
 
     def _release(self, tx: TaskTransaction, where: str, *values: object) -> Queries[list[int]]:
         """Clear the holder of the tasks that match, and return those tasks."""

@@ -93,6 +93,9 @@ task or schedule and has not committed yet.
 REMOTE_POLL_S = 0.5
 """How often to look for a dispatcher or an instance that can take tasks which this instance cannot run."""
 
+MAX_NAMED_TASKS = 5
+"""How many ids a log line about interrupted tasks lists."""
+
 _AT_ONCE = -inf
 """The due time of work that the next iteration must do."""
 
@@ -127,6 +130,7 @@ class Dispatcher:
         self._claims = Claims(core.namespace, self._server, self._id)
         project = getattr(instance.functions.get("run"), "_palm_project", None)
         self._django = None if project is None else DjangoTasks(project, instance, self._claims, self._signal.set)
+        instance.monitor.held_by_rate = (self._django or self._local).held_by_rate
         self._lanes = ReadyLanes(self._claims, self._django)
         self._last_chance = LastChance(self._claims, self._runs_in_process)
         self._roster = Roster(self._server, self._id, instance.host.name)
@@ -143,6 +147,8 @@ class Dispatcher:
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._stop_cause = ""
+        self._has_drained = False
+        """Whether a drain came before `stop`."""
         self._held = HeldClaims(self._claims)
         self._hung_parents = HungParents()
         self._placement = Placement(self._server, self._id, self._roster)
@@ -175,6 +181,7 @@ class Dispatcher:
         # A deploy does not count against the tasks that it interrupts, but a stop that one may have caused does.
         unplanned = "" if self._is_draining else "the process stopped without draining"
         self._stop_cause = self._instance.stop_cause or self._instance.health.hang or unplanned
+        self._has_drained = self._is_draining
         self._local.stop()
         self._watchdog.stop()
         self._is_draining, self._on_stopped = True, on_stopped
@@ -736,8 +743,9 @@ class Dispatcher:
         """Take over the tasks of dead dispatchers, and of servers that have none. Returns whether there were any."""
         claims, server = self._claims, self._server
         has_orphans, later_servers = yield from together(claims.has_orphans(tx), claims.later_servers(tx))
-        if has_orphans and (count := claims.take_over(tx)):
-            log.warning("took over %d running tasks of %s from a dispatcher that has died", count, server)
+        if has_orphans and (ids := claims.take_over(tx)):
+            text = "took over %d running tasks of %s from a dispatcher that has died: %s"
+            log.warning(text, len(ids), server, _first_ids(ids))
         can_claim_tasks = {other.server for other in self._roster.others.values() if other.claimable}
         deserted = [later for later in later_servers if later not in can_claim_tasks]
         for later in deserted:
@@ -759,6 +767,10 @@ class Dispatcher:
         """Store the last outcomes, and give up the claims. Those whose functions may be running last until the exit."""
         running = self._local.unfinished() + self._call_on_io_thread(self._remote.stop)
         self._collect_outcomes()
+        if running and self._has_drained:
+            ids = [claim.id for claim, _ in running]
+            text = "the end of the drain cut off %d running tasks of %s: %s"
+            self._log_thread.run(lambda: log.warning(text, len(ids), self._server, _first_ids(ids)))
         for claim, is_once in running:
             if is_once or (self._django and self._django.is_at_most_once(claim)):  # it must not be queued again
                 self._held.outcomes.append(Failed(claim, fate_unknown_error(claim.id), is_running=True))
@@ -775,6 +787,11 @@ class Dispatcher:
 
     def _call_on_io_thread(self, function: Callable[[], Value]) -> Value:
         return self._core.run_steps(lambda wake: self._core.call_on_io_thread(wake, function))
+
+
+def _first_ids(ids: Sequence[str]) -> str:
+    listed = ", ".join(map(repr, ids[:MAX_NAMED_TASKS]))
+    return listed if len(ids) <= MAX_NAMED_TASKS else f"{listed} and {len(ids) - MAX_NAMED_TASKS} more"
 
 
 def _take_all(items: deque[Value]) -> list[Value]:

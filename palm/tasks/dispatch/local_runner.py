@@ -7,6 +7,7 @@ does not start in time is undone. Except where noted, everything here runs on th
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from functools import partial
 from itertools import count, groupby
@@ -37,6 +38,12 @@ from palm.tasks.roster import Claimable
 UNLIMITED_SLOTS = 1_024
 """The assumed concurrency of a function that has no limit, such as an `async def` function."""
 
+MANY_AT_ONCE = 100
+"""A function without a limit gets a warning if more of its tasks run at once. Few connection pools are larger."""
+
+RATE_HOLD_S = 2.0
+"""A `rate` counts as holding tasks back for this long, plus one of its intervals, after it has last delayed one."""
+
 RESERVATION_NS = 250_000_000
 """How long slots stay reserved for the dispatcher. After that, a stalled journal no longer delays calls."""
 
@@ -60,6 +67,8 @@ FAILING_PAUSE_NS = 500_000_000
 
 _FIRST_INVOKE_ID = 1 << 62
 """The instance's state machine counts its own ids up from 0."""
+
+log = logging.getLogger("palm.server")
 
 
 class Offer(NamedTuple):
@@ -125,6 +134,7 @@ class LocalRunner:
         self._overdue: dict[int, Claim | None] = {}
         """The messages whose functions have timed out and not returned, with the claim once that was reported."""
         self._streaks: dict[str, int] = {}
+        self._warned_functions: set[str] = set()
         self._next_sequence = 0
         self._invoke_ids = count(_FIRST_INVOKE_ID)
         self._reserved_since: int | None = None
@@ -143,6 +153,16 @@ class LocalRunner:
         if not health.hang or health.is_replaced_if_hung:
             return []
         return [claim for claim in self._overdue.copy().values() if claim is not None]
+
+    def held_by_rate(self) -> list[str]:
+        """List the functions whose tasks wait for their `rate`, and not for a slot."""
+        wanted = {lane.target.function for lane in self._wanted}
+        since = self._host.now() - RATE_HOLD_S * 1e9
+        return [
+            f"{self._instance.name}.{function}"
+            for function, run_queue in self._scheduler.rate_limited.items()
+            if function in wanted and run_queue.rate_held_until + run_queue.interval_ns > since
+        ]
 
     def set_round_trip(self, round_trip_ns: int) -> None:
         """Adapt the reservations to the journal's usual round-trip time. Thread-safe."""
@@ -308,6 +328,20 @@ class LocalRunner:
         if len(claims) > state.messages(slots):
             state.ahead += [invoke.invoke_id for invoke in invokes]
         self._scheduler.use_slots(function, slots, invokes)
+        if not state.capacity.calls and len(self._claims) > MANY_AT_ONCE and function not in self._warned_functions:
+            self._warn_if_many_run(function)
+
+    def _warn_if_many_run(self, function: str) -> None:
+        running = sum(state.pace.unfinished for lane, state in self._lanes.items() if lane.target.function == function)
+        if running > MANY_AT_ONCE:
+            self._warned_functions.add(function)
+            log.warning(
+                "%d tasks of %s.%s are running at once in this process, which can exhaust a connection pool: give the "
+                "function a `concurrency`, such as the pool's size, so that further tasks wait in the journal",
+                running,
+                self._instance.name,
+                function,
+            )
 
     def _prefetch_ns(self, state: _LaneState, claims: Sequence[Claim]) -> int:
         """Return the smallest `prefetch` of these tasks. Each of a Django worker's tasks has its own options."""
