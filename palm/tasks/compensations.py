@@ -34,12 +34,14 @@ class Compensation(NamedTuple):
         )
 
 
-def compensations_of(tx: TaskTransaction, numbers: Collection[int]) -> list[Compensation]:
+def compensations_of(
+    tx: TaskTransaction, numbers: Collection[int], *, with_dependents: bool = True
+) -> list[Compensation]:
     """List the compensations of these failed tasks, and of the dependents that their replay would revive."""
     tx.plan_afresh()
     replayed = set(numbers)
     found = replayed
-    while found:
+    while found and with_dependents:
         found = blocking.failed_dependents(tx, found).keys() - replayed
         replayed |= found
     rows = tx.for_tasks(_FOLLOWERS, replayed)

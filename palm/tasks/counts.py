@@ -7,19 +7,20 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import NamedTuple
 
-from palm.errors import HandlerFailed, JournalError, PalmError, format_exception_line
+from palm.errors import JournalError
 from palm.ports.journal import Row, Transaction, journal_timeout
 from palm.tasks import blocking
 from palm.tasks.names import IS_DJANGO
 from palm.tasks.queries import together
 from palm.tasks.records import (
-    APPLICATION_ERROR_PREFIX,
+    IS_NOT_APPLICATION_ERROR,
     decode_error,
+    error_summary,
     parse_queue,
 )
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S, HEARTBEAT_TIMEOUT_S
 from palm.tasks.startable import startable_tasks
-from palm.tasks.states import state_named
+from palm.tasks.states import IS_PAST_KEEP, state_named
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 from palm.tasks.workers import dispatcher_counts
@@ -158,11 +159,10 @@ def _count_unserved_as_waiting(
 def faults(table: TaskTable) -> list[Row]:
     """Return each server, its number of failed tasks and the time of the latest, without application errors."""
     sql = (
-        "SELECT server, COUNT(*) - COUNT(*) FILTER (WHERE due_at <= ?), max(finished_at) FROM palm_tasks "
-        "WHERE namespace = ? AND state = 'failed' "
-        f"AND COALESCE(SUBSTR(error, 1, {len(APPLICATION_ERROR_PREFIX)}), '') <> ? GROUP BY 1"
+        f"SELECT server, COUNT(*) - COUNT(*) FILTER (WHERE {IS_PAST_KEEP}), max(finished_at) FROM palm_tasks "
+        f"WHERE namespace = ? AND state = 'failed' AND {IS_NOT_APPLICATION_ERROR} GROUP BY 1"
     )
-    [rows] = table.journal.read([(sql, [time.time(), table.namespace, APPLICATION_ERROR_PREFIX])])
+    [rows] = table.journal.read([(sql, [time.time(), table.namespace])])
     return list(rows)
 
 
@@ -177,14 +177,7 @@ def error_groups(table: TaskTable, server: str | None = None, function: str = ""
         )
     groups: dict[tuple[str, str], ErrorGroup] = {}
     for id, queue, name, error in rows:
-        key = name or parse_queue(queue).text, _error_summary(id, decode_error(error))
+        key = name or parse_queue(queue).text, error_summary(id, decode_error(error))
         group = groups.get(key) or ErrorGroup(*key, 0, id)
         groups[key] = group._replace(tasks=group.tasks + 1)
     return sorted(groups.values(), key=lambda group: -group.tasks)
-
-
-def _error_summary(id: str, error: PalmError) -> str:
-    """Describe a task's error without the parts that differ for each task."""
-    if isinstance(error, HandlerFailed):
-        return format_exception_line(error.kind, error.text)
-    return format_exception_line(type(error).__name__, str(error).replace(f"task {id!r}", "the task", 1))

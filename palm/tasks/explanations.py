@@ -7,6 +7,7 @@ import time
 from typing import NamedTuple
 
 from palm.runtime.client.running_jobs import duration_text
+from palm.tasks.commands import palm_command
 from palm.tasks.counts import Backlog
 from palm.tasks.records import (
     SCHEDULE_KEY,
@@ -81,7 +82,8 @@ def explain_backlog(table: TaskTable, backlog: Backlog) -> str:
         return no_dispatcher_message(table, backlog.server)
     paused = [target for target in table.paused() if target.partition(".")[0] in ("", backlog.server)]
     running = f"{backlog.dispatchers} dispatcher{'s are' if backlog.dispatchers > 1 else ' is'} running"
-    return "; ".join([running, *map(paused_message, paused), *missing_functions(table, backlog.server).values()])
+    pauses = [paused_message(table, target) for target in paused]
+    return "; ".join([running, *pauses, *missing_functions(table, backlog.server).values()])
 
 
 def _why_held(table: TaskTable, info: TaskInfo) -> str:
@@ -108,22 +110,21 @@ def _why_held(table: TaskTable, info: TaskInfo) -> str:
         return "; ".join([turn, *map(str, holders(table, key)[:MAX_NAMED_HOLDERS])])
     for target in table.paused():
         if route_pattern(target) in queue or target == info.name:
-            return paused_message(target)
+            return paused_message(table, target)
     return missing_functions(table, server_of(info)).get(info.route, "")
 
 
 def no_dispatcher_message(table: TaskTable, server: str) -> str:
     if re.match(r"django($|[-_])", server):
         return f"no dispatcher is running for server {server!r}: start one with `manage.py palm_worker`"
-    namespace = "" if table.namespace == "palm" else f" --namespace {table.namespace}"
-    return (
-        f"no dispatcher is running for server {server!r}: check the name, or start the server with "
-        f"`palm run FILE --journal {table.journal.url}{namespace}`"
-    )
+    command = palm_command("run FILE", table.namespace, journal=table.journal.url)
+    return f"no dispatcher is running for server {server!r}: check the name, or start the server with `{command}`"
 
 
-def paused_message(target: str) -> str:
-    return f"the tasks of {target or 'all servers'} are paused: run `{f'palm tasks resume {target}'.strip()}`"
+def paused_message(table: TaskTable, target: str) -> str:
+    targets = [target] if target else []
+    command = palm_command("tasks resume", table.namespace, *targets)
+    return f"the tasks of {target or 'all servers'} are paused: run `{command}`"
 
 
 def holders(table: TaskTable, key: str | None = None) -> list[Holder]:

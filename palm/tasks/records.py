@@ -13,7 +13,7 @@ from palm import errors
 from palm.core.pickling import accept_older_pickles
 from palm.core.route import Route, RouteText, Stage, parse_route
 from palm.core.text.names import check_name
-from palm.errors import ApplicationError, PalmError
+from palm.errors import ApplicationError, HandlerFailed, PalmError, format_exception_line
 from palm.messaging.dead_letters.file_store import route_as_json
 from palm.messaging.message_errors import rebuild_error
 from palm.runtime.client.route_text import route_text
@@ -32,6 +32,10 @@ FAILED_STAGE, NOWHERE = "stage", "nowhere"
 
 APPLICATION_ERROR_PREFIX = '{"error": "HandlerFailed", "status":'
 """The start of a stored application error, by which a query recognizes one without reading whole tracebacks."""
+
+IS_NOT_APPLICATION_ERROR = (
+    f"COALESCE(SUBSTR(error, 1, {len(APPLICATION_ERROR_PREFIX)}), '') <> '{APPLICATION_ERROR_PREFIX}'"
+)
 
 MAX_TRY_TEXT = 1_000
 """The length to which the texts of an error are cut in a task's history."""
@@ -222,6 +226,13 @@ def function_pattern(function: str) -> str:
 def decode_error(text: str) -> PalmError:
     """Rebuild a stored exception. An unknown exception class, written by a later release, becomes `MessageFailed`."""
     return _error_from(json.loads(text))
+
+
+def error_summary(id: str, error: PalmError) -> str:
+    """Describe a task's error without the parts that differ for each task."""
+    if isinstance(error, HandlerFailed):
+        return format_exception_line(error.kind, error.text)
+    return format_exception_line(type(error).__name__, str(error).replace(f"task {id!r}", "the task", 1))
 
 
 def _error_from(fields: dict[str, Any]) -> PalmError:

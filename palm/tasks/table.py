@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import time
 from contextlib import AbstractContextManager, suppress
-from typing import Any, Collection, NamedTuple, Sequence
+from itertools import islice
+from typing import Any, Collection, Iterator, NamedTuple, Sequence
 
 import msgspec
 
@@ -23,11 +24,13 @@ from palm.ports.journal import Journal, Row, Statement, Transaction, confirmed_r
 from palm.tasks import blocking, conditions
 from palm.tasks.compensations import Compensation, compensations_of
 from palm.tasks.failed_stage import STAGE_COLUMNS, FailedStage, MissingInput, failed_stage_of
+from palm.tasks.incidents import Incident
 from palm.tasks.insertion import Insertion
 from palm.tasks.notices import CANCELLED, work_channel
 from palm.tasks.records import (
     NOWHERE,
     TaskInfo,
+    decode_error,
     encode_try,
     function_pattern,
     parse_queue,
@@ -141,8 +144,7 @@ class TaskTable:
             raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
         numbers = self._numbers(states, server, function)[::-1]
-        starts = range(0, len(numbers), MAX_SWEEP_TASKS)
-        return sum(self._cancel(numbers[start : start + MAX_SWEEP_TASKS], states) for start in starts)
+        return sum(self._cancel(batch, states) for batch in _batches(numbers))
 
     def _cancel(self, numbers: Collection[int], states: Collection[str] = STATES) -> int:
         with self.transaction() as tx:
@@ -195,11 +197,18 @@ class TaskTable:
                     "A replay without --resume repeats the earlier stages"
                 )
 
-    def failed_ids(self, server: str | None = None, function: str = "") -> list[str]:
+    def failed_ids(self, server: str | None = None, function: str = "", incident: Incident | None = None) -> list[str]:
         """List the failed tasks that match, except cancelled ones, oldest first."""
-        with confirmed_reads(), self.journal.transaction(read_only=True) as tx:
-            where, values = self.condition(tx, ["failed"], server, function)
-            return [id for (id,) in tx.execute(f"SELECT id FROM palm_tasks WHERE {where} ORDER BY number", values)]
+        return [id for _, id in self._rows("id", self._numbers(["failed"], server, function, incident))]
+
+    def count_failed_dependents(self, server: str | None, function: str, incident: Incident) -> int:
+        """Count the tasks that have failed because of a parent that matches, and do not match themselves."""
+        numbers = self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)
+        dependents: set[int] = set()
+        for batch in _batches(numbers):
+            with self.transaction() as tx:
+                dependents.update(blocking.failed_dependents(tx, batch))
+        return len(dependents.difference(numbers))
 
     def routes_of_replay(self, id: str) -> set[Route]:
         """Return the routes of the tasks that `replay` would queue."""
@@ -218,23 +227,24 @@ class TaskTable:
             rows = [self.find(tx.raw, id, f"number, {blocking.CAN_BE_REPLAYED}") for id in ids]
             return compensations_of(tx, [number for number, can_be_replayed in rows if can_be_replayed])
 
-    def compensations_of_failed(self, server: str | None = None, function: str = "") -> list[Compensation]:
+    def compensations_of_failed(
+        self, server: str | None = None, function: str = "", incident: Incident | None = None
+    ) -> list[Compensation]:
         """Like `compensations`, for the tasks that `replay_failed` would queue."""
-        numbers = self._numbers(["failed"], server, function, blocking.CAN_BE_REPLAYED)
         found: list[Compensation] = []
-        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+        for batch in _batches(self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)):
             with self.transaction() as tx:
-                found += compensations_of(tx, numbers[start : start + MAX_SWEEP_TASKS])
+                found += compensations_of(tx, batch, with_dependents=incident is None)
         return list(dict.fromkeys(found))  # a dependent can be reached from several batches
 
-    def replay_failed(self, server: str | None = None, function: str = "") -> int:
+    def replay_failed(self, server: str | None = None, function: str = "", incident: Incident | None = None) -> int:
         """Queue the failed tasks that match again, except cancelled ones and those that `replay` refuses. Returns how
-        many there were.
+        many there were. With an `incident`, their dependents stay failed unless they match too.
         """
-        numbers = self._numbers(["failed"], server, function, blocking.CAN_BE_REPLAYED)
-        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+        numbers = self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)
+        for batch in _batches(numbers):
             with self.transaction() as tx:
-                replayed = blocking.replay(tx, numbers[start : start + MAX_SWEEP_TASKS])
+                replayed = blocking.replay(tx, batch, None if incident is None else ())
             self.settle(replayed)
         return len(numbers)
 
@@ -242,13 +252,22 @@ class TaskTable:
         """Delete a task, which also cancels it."""
         with self.transaction() as tx:
             number, server = self.find(tx.raw, id, "number, server")
-            conditions.keep_if_running(tx, number)
-            tx.execute("DELETE FROM palm_tasks WHERE number = ?", [number])
-            # The trigger `palm_guard_delete` keeps the row of a watched task.
-            watched = first_column(tx.execute("SELECT number FROM palm_tasks WHERE number = ?", [number]))
-            tx.notify_finished([number])
+            watched = _delete(tx, [number])
             tx.notify(server, CANCELLED)
         self.settle(watched)
+
+    def delete_failed(self, server: str | None = None, function: str = "", incident: Incident | None = None) -> int:
+        """Delete the failed tasks that match, except cancelled ones, and return how many there were."""
+        # The update locks the rows, and leaves out those that have been replayed in the meantime.
+        lock = "UPDATE palm_tasks SET needs_check = needs_check WHERE state || '' = 'failed' AND number {numbers}"
+        count = 0
+        for batch in _batches(self._numbers(["failed"], server, function, incident)):
+            with self.transaction() as tx:
+                failed = first_column(tx.for_tasks(f"{lock} RETURNING number", batch))
+                watched = _delete(tx, failed) if failed else []
+            self.settle(watched)
+            count += len(failed)
+        return count
 
     def pause(self, target: str = "") -> None:
         """Stop starting the tasks whose route includes `target`: a server, a `server.function`, or "" for all tasks."""
@@ -309,10 +328,46 @@ class TaskTable:
             )
         return list(map(info_of, rows))
 
-    def _numbers(self, states: Sequence[str], server: str | None, function: str, also: str = "TRUE") -> list[int]:
+    def latest_of_incident(
+        self, state: str, server: str | None, limit: int, function: str, incident: Incident
+    ) -> list[TaskInfo]:
+        """Like `latest`, but without cancelled tasks, which `replay_failed` and `delete_failed` leave alone."""
+        states = [stored for stored in _stored_states(state) if stored != "cancelled"]
+        numbers = list(islice(self._newest_numbers(states, server, function, incident), limit))
+        return [info_of(row[1:]) for row in self._rows(INFO_COLUMNS, numbers)]
+
+    def _numbers(
+        self,
+        states: Sequence[str],
+        server: str | None,
+        function: str,
+        incident: Incident | None = None,
+        also: str = "TRUE",
+    ) -> list[int]:
+        return sorted(self._newest_numbers(states, server, function, incident or Incident(), also))
+
+    def _newest_numbers(
+        self, states: Sequence[str], server: str | None, function: str, incident: Incident, also: str = "TRUE"
+    ) -> Iterator[int]:
+        """Iterate over the tasks that match, newest first. Errors are read only as far as the caller iterates."""
+        of_incident, times = incident.condition()
         with confirmed_reads(), self.journal.transaction(read_only=True) as tx:
             where, values = self.condition(tx, states, server, function)
-            return sorted(first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where} AND {also}", values)))
+            sql = f"SELECT number FROM palm_tasks WHERE {where} AND {of_incident} AND {also}"
+            numbers = sorted(first_column(tx.execute(sql, [*values, *times])), reverse=True)
+        if not incident.error_text:
+            return iter(numbers)
+        rows = self._rows("id, error", numbers)
+        return (number for number, id, error in rows if error and incident.matches_error(id, decode_error(error)))
+
+    def _rows(self, columns: str, numbers: Sequence[int]) -> Iterator[Row]:
+        """Yield the number and the columns of each of the tasks that still exists, in the given order."""
+        sql = f"SELECT number, {columns} FROM palm_tasks WHERE number {{numbers}}"
+        for batch in _batches(numbers):
+            with confirmed_reads(), self.journal.transaction(read_only=True) as raw:
+                tx = TaskTransaction(raw, self.journal.dialect, self.namespace)
+                rows = {row[0]: row for row in tx.for_tasks(sql, batch)}
+            yield from (rows[number] for number in batch if number in rows)
 
     def condition(
         self, tx: Transaction, states: Sequence[str], server: str | None, function: str
@@ -385,6 +440,19 @@ def _servers_where(tx: Transaction, where: str, *values: str) -> list[str]:
         [*values, *values],
     )
     return [server for (server,) in rows if server is not None]
+
+
+def _batches(numbers: Sequence[int]) -> list[Sequence[int]]:
+    return [numbers[start : start + MAX_SWEEP_TASKS] for start in range(0, len(numbers), MAX_SWEEP_TASKS)]
+
+
+def _delete(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
+    """Delete tasks, and return those to settle."""
+    conditions.keep_if_running(tx, numbers)
+    tx.for_tasks("DELETE FROM palm_tasks WHERE number {numbers}", numbers)
+    tx.notify_finished(numbers)
+    # The trigger `palm_guard_delete` keeps the row of a watched task.
+    return first_column(tx.for_tasks("SELECT number FROM palm_tasks WHERE number {numbers}", numbers))
 
 
 def _stored_task(row: Row) -> StoredTask:

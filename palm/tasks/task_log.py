@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import shlex
 import sys
 import threading
 import time
@@ -23,6 +22,7 @@ from palm.core.text.printable import one_line
 from palm.errors import ApplicationError, HandlerFailed, JobCancelled, PalmError, format_exception_line
 from palm.runtime.logs.handler_errors import printing_handler_errors
 from palm.runtime.logs.ring import server_logger
+from palm.tasks.commands import palm_command
 from palm.tasks.records import MAX_TRY_TEXT, decode_error, parse_queue
 from palm.wire.failure import shorten
 
@@ -95,7 +95,7 @@ class TaskLog:
                     failure.function,
                     "1 try" if failure.attempts == 1 else f"{failure.attempts} tries",
                     one_line(shorten(_cause(failure.id, error), MAX_TRY_TEXT)),
-                    _show_command(failure),
+                    palm_command("tasks show", failure.namespace, failure.id),
                     task=failure.id,
                 )
                 self._logging_s += time.monotonic() - began
@@ -175,10 +175,3 @@ def _cause(id: str, error: PalmError) -> str:
         place = f" ({error.place})" if error.place else ""
         return f"{error.server}.{error.function} raised {format_exception_line(error.kind, error.text)}{place}"
     return format_exception_line(type(error).__name__, str(error).removeprefix(f"task {id!r} "))
-
-
-def _show_command(failure: TaskFailure) -> str:
-    options = [] if failure.namespace == "palm" else ["--namespace", failure.namespace]
-    if failure.id.startswith("-"):
-        options.append("--")
-    return shlex.join(["palm", "tasks", "show", *options, failure.id])

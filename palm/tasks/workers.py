@@ -6,7 +6,7 @@ import json
 import time
 from collections import Counter
 
-from palm.ports.journal import Row, Transaction
+from palm.ports.journal import Row, Statement, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks.records import (
     MISSING_FUNCTION_WAIT_S,
@@ -48,14 +48,14 @@ def missing_functions(table: TaskTable, server: str) -> dict[str, str]:
 
 
 def _heartbeats(table: TaskTable, column: str) -> list[Row]:
-    with table.journal.transaction(read_only=True) as tx:
-        return _live_dispatchers(table, tx, f"server, {column}")
+    [rows] = table.journal.read([_live_dispatchers(table, f"server, {column}")])
+    return rows
 
 
-def _live_dispatchers(table: TaskTable, tx: Transaction, columns: str) -> list[Row]:
+def _live_dispatchers(table: TaskTable, columns: str) -> Statement:
     sql = f"SELECT {columns} FROM palm_dispatchers WHERE namespace = ? AND seen_at > ? ORDER BY id"
-    return tx.execute(sql, [table.namespace, time.time() - DISPATCHER_TIMEOUT_S])
+    return sql, [table.namespace, time.time() - DISPATCHER_TIMEOUT_S]
 
 
 def dispatcher_counts(table: TaskTable, tx: Transaction) -> Counter[str]:
-    return Counter(server for (server,) in _live_dispatchers(table, tx, "server"))
+    return Counter(server for (server,) in tx.execute(*_live_dispatchers(table, "server")))

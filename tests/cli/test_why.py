@@ -7,12 +7,17 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
 from palm import Client
+from palm.cli.main import main
 from palm.errors import JobCancelled
+from palm.journal.urls import open_journal
+from palm.tasks.table import TaskTable
 from tests.support.cluster import Cluster, wait_until
+from tests.tasks.test_awaited_retries import add
 
 
 @pytest.fixture(autouse=True)
@@ -61,3 +66,10 @@ def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
         for job in (slow, absent, going, unread):
             job.close()
     assert json.loads(letters.palm("why", "--json").stdout) == []
+
+
+def test_why_gives_the_error_of_tasks_that_await_a_retry(letters: Cluster, tmp_path, capsys) -> None:
+    with closing(open_journal(f"sqlite:///{tmp_path}/journal.db")) as journal:
+        add(TaskTable(journal, "palm"), 3, delay=3600, failed_tries=1)
+    assert main(["why", "tasks", "--etcd", letters.endpoint, "--journal", journal.url]) == 0
+    assert "3 tasks of crm.sync await a retry, most recently after KeyError" in capsys.readouterr().out

@@ -52,7 +52,7 @@ def test_oldest_task_is_found_behind_paused_tasks_and_retries(url: str, capsys) 
     assert main(["tasks", "--journal", url, "--json"]) == 0
     assert [row["oldest_wait_s"] // 1000 for row in json.loads(capsys.readouterr().out)] == [2, 0, 1, 3]
     assert main(["tasks", "--journal", url]) == 0
-    assert int(capsys.readouterr().out.splitlines()[1].split()[-1]) // 1000 == 2
+    assert int(capsys.readouterr().out.splitlines()[1].split()[8]) // 1000 == 2
 
 
 def test_cost_does_not_grow_with_the_backlog() -> None:
