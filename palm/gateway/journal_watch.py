@@ -14,6 +14,7 @@ from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.status import JobStatus
 from palm.runtime.client.route_text import route_text
 from palm.tasks import counts, explanations, waits, workers
+from palm.tasks.awaited_retries import AwaitedRetries, awaited_retries, retry_fields
 from palm.tasks.counts import Backlog, ErrorGroup
 from palm.tasks.explanations import Holder
 from palm.tasks.names import is_django_server
@@ -59,13 +60,18 @@ class JournalView(NamedTuple):
     """How many failed tasks of each server did not end with an application error, or None if that is unknown."""
     oldest_waits_s: Mapping[str, float] = {}
     """For each server that has one, how long its oldest task that is due and free to run has waited."""
+    retries: Sequence[AwaitedRetries] = ()
+    namespace: str = "palm"
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
+        retries = [one._replace(error=one.error[:MAX_ERROR_LENGTH]) for one in self.retries]
         return {
             "task_counts": [
-                backlog._asdict() | {"oldest_wait_s": self.oldest_waits_s.get(backlog.server, 0.0)}
+                backlog._asdict()
+                | {"oldest_wait_s": self.oldest_waits_s.get(backlog.server, 0.0)}
+                | retry_fields(backlog, retries)
                 for backlog in self.backlogs
             ],
             "task_names": [
@@ -96,7 +102,7 @@ class JournalWatch:
     def __init__(self, table: TaskTable) -> None:
         self._table = table
         table.journal = self._journal = MeteredJournal(table.journal)
-        self._view = JournalView()
+        self._view = JournalView(namespace=table.namespace)
         self._reading: asyncio.Task[None] | None = None
         self._stale_at = 0.0
         self._last_read_s = 0.0
@@ -137,6 +143,8 @@ class JournalWatch:
                     last_failures=last_failures,
                     faults=faults,
                     oldest_waits_s=waits.oldest_waits_s(table),
+                    retries=awaited_retries(table, backlogs),
+                    namespace=table.namespace,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                 )
                 self._failures = failures

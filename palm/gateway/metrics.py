@@ -209,6 +209,11 @@ def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
     if (times := journal.last_failures) is not None:
         failures = [(_labels(server=server), times.get(server, 0)) for server in sorted({*backlogs, *times})]
         yield from _family("palm_task_last_failure_timestamp_seconds", "gauge", "When a task last failed", failures)
+    retrying = [
+        (_labels(server=server), sum(retries.tasks for retries in journal.retries if retries.server == server))
+        for server in backlogs
+    ]
+    yield from _family("palm_tasks_retrying", "gauge", "Tasks that await a retry after an error", retrying)
 
 
 def _stream_metrics(journal: JournalView) -> Iterator[str]:

@@ -18,33 +18,34 @@ async function requestJson(path, method = "GET") {
 }
 
 function notify(text) {
-  byId("notice").textContent = text;
+  byId("notice").textContent = printable(text);
   clearTimeout(noticeTimer);
   noticeTimer = setTimeout(() => byId("notice").textContent = "", NOTICE_MS);
 }
 
+const isConfirmed = question => confirm(printable(question));
 const findInstance = id => view.snapshot.instances.find(instance => instance.id === id);
 const findLetter = id => view.snapshot.letters.find(letter => String(letter.id) === id);
 
 const ACTIONS = {
   async cancel(id) {
     const job = view.snapshot.jobs.find(job => job.job === id);
-    if (!confirm(`Cancel the ${job.is_calls ? "calls" : "job"} of ${job.client} to ${job.route}? The caller gets JobCancelled.`)) return;
+    if (!isConfirmed(`Cancel the ${job.is_calls ? "calls" : "job"} of ${job.client} to ${job.route}? The caller gets JobCancelled.`)) return;
     await requestJson(`jobs/${id.split("/").map(encodeURIComponent).join("/")}/cancel`, "POST");
     notify(`Cancelled the job to ${job.route}.`);
   },
   async drain(id) {
     const {server, host} = findInstance(id), isLast = view.snapshot.instances.filter(instance => instance.server === server).length === 1;
     const warning = isLast ? ` It is the last instance of ${server}.` : "";
-    if (!confirm(`Drain this instance of ${server} on ${host}? It finishes its messages and exits.${warning}`)) return;
+    if (!isConfirmed(`Drain this instance of ${server} on ${host}? It finishes its messages and exits.${warning}`)) return;
     const {left} = await requestJson(`instances/${id}/drain`, "POST");
     notify(`Instance ${id.slice(0, 8)} of ${server} ${left ? "has drained and left" : "is draining"}.`);
   },
   async logs(id) {
     const {server, host} = findInstance(id), lines = await requestJson(`instances/${id}/logs`);
-    byId("logs-title").textContent = `Recent logs of ${server} ${id.slice(0, 8)} on ${host}`;
+    byId("logs-title").textContent = `Recent logs of ${server} ${id.slice(0, 8)} on ${printable(host)}`;
     byId("log-lines").textContent = lines.map(line =>
-      `${new Date(line.at_ms).toLocaleTimeString()} ${line.level.padEnd(7)} ${line.text}`).join("\n") || "Nothing has been logged.";
+      `${new Date(line.at_ms).toLocaleTimeString()} ${line.level.padEnd(7)} ${printable(line.text)}`).join("\n") || "Nothing has been logged.";
     byId("logs").showModal();
     byId("log-lines").scrollTop = byId("log-lines").scrollHeight;
   },
@@ -58,7 +59,7 @@ const ACTIONS = {
     await findTasks();
   },
   async cancelTask(id) {
-    if (!confirm(`Cancel task ${id}?`)) return;
+    if (!isConfirmed(`Cancel task ${id}?`)) return;
     await requestJson(`tasks/${encodeURIComponent(id)}/cancel`, "POST");
     notify(`Cancelled task ${id}.`);
     await findTasks();
@@ -68,7 +69,7 @@ const ACTIONS = {
     notify(`Resumed the tasks of ${target || "all servers"}.`);
   },
   async purge(id) {
-    if (!confirm(`Permanently delete this message to ${findLetter(id).route}?`)) return;
+    if (!isConfirmed(`Permanently delete this message to ${findLetter(id).route}?`)) return;
     await requestJson(`dead-letters/${id}`, "DELETE");
     notify("Deleted the dead letter.");
   },
@@ -140,7 +141,7 @@ function show(snapshot) {
 
 function setConnection(isLive, text) {
   const problems = view.snapshot?.problem_count;
-  if (byId("live").textContent !== text) byId("live").textContent = text;
+  if (byId("live").textContent !== printable(text)) byId("live").textContent = printable(text);
   byId("live").className = isLive ? "on" : "off";
   byId("main").className = isLive ? "" : "stale";
   document.title = !isLive ? "PALM (disconnected)" : problems ? `(${problems}) PALM` : "PALM";

@@ -3,6 +3,9 @@
 const SVG_TAGS = new Set(["svg", "g", "rect", "path", "text", "title"]);
 const byId = id => document.getElementById(id);
 
+// Show the characters that change the direction of the text after them as escapes, as the command line does.
+const printable = text => text.replace(/[\u202a-\u202e\u2066-\u2069]/g, control => `\\u${control.charCodeAt(0).toString(16)}`);
+
 // h("td.number", {title: "…"}, child, …) builds an element. Children that are false, null or "" are left out.
 function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".").filter(Boolean);
@@ -11,7 +14,8 @@ function h(selector, ...children) {
   if (children[0]?.constructor === Object) {
     for (const [name, value] of Object.entries(children.shift())) if (value !== false) element.setAttribute(name, value);
   }
-  element.append(...children.flat().filter(Boolean));
+  if (element.title) element.title = printable(element.title);
+  element.append(...children.flat().filter(Boolean).map(child => typeof child === "string" ? printable(child) : child));
   return element;
 }
 

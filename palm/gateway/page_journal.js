@@ -56,6 +56,14 @@ function errorGroupsView(groups, total, failed) {
     table({error: "", tasks: "number"}, rows), showAll("task errors", groups, {count: TASK_ROWS, total, command: "palm tasks errors"})] : [];
 }
 
+function retriesView(retries) {
+  const rows = visibleRows("task retries", retries, TASK_ROWS).map(one => h("tr",
+    h("td", one.error, h("span.note", ` · ${one.function}, latest `, taskLink(one.latest))),
+    h(`td.number.${one.is_problem ? "bad" : ""}`, number(one.tasks), !one.is_exact && " or more")));
+  return retries.length ? [h("h3", "Awaiting a retry"), table({"last error": "", tasks: "number"}, rows),
+    showAll("task retries", retries, {count: TASK_ROWS})] : [];
+}
+
 const taskButton = task => task.state === "failed" ? actionButton("Replay", "replayTask", task.id)
   : task.state !== "done" && actionButton("Cancel", "cancelTask", task.id);
 
@@ -94,6 +102,7 @@ function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed =
   return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
     ...(names.length ? [h("h3", "Django tasks"), table({task: "", ...STATE_COLUMNS}, nameRows), showAll("task names", names)] : []),
     ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
+    ...retriesView(counts.flatMap(backlog => backlog.retries).sort((a, b) => b.tasks - a.tasks)),
     ...searchView(), ...errorGroupsView(groups, groupCount, total("failed")), ...taskTable("Failed tasks", failed, total("failed"),
       `palm tasks ls --state failed --limit ${total("failed", "cancelled")}`),
     ...taskTable("Latest tasks", tasks, taskCount, `palm tasks ls --limit ${taskCount}`),

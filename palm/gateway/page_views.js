@@ -17,6 +17,8 @@ const visibleRows = (key, items, count = COLLAPSED_ROWS) => view.expanded.has(ke
 // The button that expands a list. A snapshot may hold fewer items than the `total`, and `command` then lists the rest.
 function showAll(key, items, {count = COLLAPSED_ROWS, total = items.length, command} = {}) {
   const isExpanded = view.expanded.has(key), isPartial = total > items.length, canExpand = items.length > count;
+  const {namespace = "palm"} = view.snapshot;
+  if (command && namespace !== "palm") command += ` --namespace=${namespace}`;
   const share = `${number(items.length)} of ${number(total)}`;
   return (canExpand || isPartial) && h("p.footer",
     canExpand && h("button.more", {"data-action": "expand", "data-id": key}, isExpanded ? "Show fewer" : `Show ${isPartial ? share : `all ${number(total)}`}`),

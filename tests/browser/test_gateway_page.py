@@ -100,6 +100,25 @@ def test_page_shows_a_busy_instance_live(opened: Open, served: Served) -> None:
     expect(shown.locator("#servers")).to_contain_text("1 instance: 1 idle", timeout=20_000)
 
 
+def test_retries_are_shown_and_their_error_cannot_reverse_its_line(opened: Open, own: Cluster, tmp_path: Path) -> None:
+    journal, script = f"sqlite:///{tmp_path}/journal.db", tmp_path / "crm.py"
+    script.write_text(
+        "import palm\n"
+        "class Crm(palm.RegisteredServer):\n"
+        "    @palm.function(retries=1)\n"
+        "    def sync(self, name: str) -> None:\n"
+        "        raise palm.Retry(f'no file {name}', delay=3600)\n"
+    )
+    options = "--journal", journal, "--namespace", "retries"
+    own.serve(*options, script=str(script))
+    with Client(own.endpoint, journal=journal, namespace="retries") as client:
+        client.enqueue_many("crm.sync", ["a\u202efdp.exe"] * 10)
+    tab = opened(gateway(own, *options).url)
+    expect(tab.locator("#problems")).to_contain_text("10 tasks of crm.sync await a retry", timeout=30_000)
+    expect(tab.locator("#tasks")).to_contain_text(r"no file a\u202efdp.exe · crm.sync, latest")
+    assert "\u202e" not in tab.content()
+
+
 @pytest.mark.long
 def test_application_errors_are_counted_apart_and_are_no_problem(
     opened: Open, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

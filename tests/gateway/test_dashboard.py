@@ -69,11 +69,11 @@ class Dashboard:
         self._jobs.append(self._client.job(payloads, route, errors="skip", **options))
         self._client.submit(self._jobs[-1])
 
-    def after(self, seconds: float) -> dict[str, Any]:
+    def after(self, seconds: float, journal: JournalView = JournalView()) -> dict[str, Any]:
         self._sim.run(seconds)
         observation = self._gateway.operate(lambda engine: self._observer.observe())
         self._totals.record(observation, self._sim.now)
-        return snapshot(observation, self._totals)
+        return snapshot(observation, self._totals, journal=journal)
 
     def __enter__(self) -> Dashboard:
         return self
@@ -346,3 +346,31 @@ def test_advice_for_expired_tasks_mentions_the_clock() -> None:
     totals.record(observation, 0)
     [problem] = snapshot(observation, totals, journal=journal)["problems"]
     assert "clock" in problem["advice"]
+
+
+def test_function_that_fails_after_its_only_retry_is_a_problem() -> None:
+    class Shop(RegisteredServer):
+        @palm.function(retries=1, backoff=0.1)
+        def price(self, message: bytes) -> None:
+            raise KeyError("PRICES")
+
+    with simulate(Shop, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 500, "a.price", window=2)
+        assert titles(dashboard.after(3)) == [("critical", "a.price fails for 100% of its messages")]
+
+
+@pytest.mark.parametrize(("rate", "run_s"), [(2, 0), (2, 0.4), (0.02, 1), (2, 0.7), (2, 900)])
+def test_long_wait_is_blamed_on_a_rate_only_if_that_is_the_limit(rate: float, run_s: float) -> None:
+    class Mail(RegisteredServer):
+        @palm.function(rate=f"{rate}/s")
+        def send(self, message: bytes) -> None:
+            time.sleep(run_s)
+
+    journal = JournalView([Backlog("a", dispatchers=1, waiting=50)], oldest_waits_s={"a": 600})
+    with simulate(Mail, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        sim.client().enqueue_many("a.send", [b""] * 50)
+        sim.run(4)
+        for _ in range(4):
+            [problem] = dashboard.after(1.1, journal)["problems"]
+            assert ("`rate` of a.send" in problem["advice"]) == (rate * run_s < 1)
+            assert ("add workers" in problem["advice"]) == (rate * run_s > 1)

@@ -70,6 +70,8 @@ class Activity:
     def __init__(self) -> None:
         self.by_function: dict[Function, FunctionCounts] = {}
         """The totals. All values are counters that never decrease, except for the number of messages in flight."""
+        self.last_failed_s: dict[Function, float] = {}
+        """The time of the last poll at which each function had more failed messages than before."""
         self._merger = CounterMerger[Function]()
         self._history: deque[tuple[float, dict[Function, FunctionCounts]]] = deque()
         """Snapshots of the per-function totals. There is one snapshot for each poll in the last `RATE_WINDOW_S`
@@ -107,6 +109,7 @@ class Activity:
             }
             readings.append(Reading(status.instance.peer, status.uptime_s, counters or None))
         self._merger.add(readings, now_s)
+        failed_before = {key: totals.failed for key, totals in self.by_function.items()}
         self.by_function = {
             key: FunctionCounts(
                 key[1],
@@ -120,6 +123,9 @@ class Activity:
             )
             for key, (ended, failed, answers, queued_us, ran_us, *by_length) in self._merger.totals.items()
         }
+        for key, totals in self.by_function.items():
+            if totals.failed > failed_before.get(key, 0):
+                self.last_failed_s[key] = now_s
         self._history.append((now_s, self.by_function))
         while len(self._history) > 1 and now_s - self._history[1][0] > RATE_WINDOW_S:
             self._history.popleft()
