@@ -10,6 +10,7 @@ from math import inf
 
 from palm.ports.journal import Statement
 from palm.tasks.queries import Queries
+from palm.tasks.rate_use import RateUse
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
@@ -27,6 +28,7 @@ class Rates:
     """One dispatcher's use of the rates of its server's tasks. A transaction calls `load` first and `store` last."""
 
     def __init__(self, server: str) -> None:
+        self.use = RateUse()
         self._server = server
         self._share_free_at: dict[str, float] = {}
         self._workers = 1
@@ -61,11 +63,8 @@ class Rates:
         if rate <= MAX_STORED_RATE:
             self._unstored[name] = _caught_up(min(self._last_start(name) + 1 / rate, tx.now), tx.now)
         start = _caught_up(self._share_free_at.get(name, tx.now), tx.now)
-        self._share_free_at[name] = start + self.interval_s(rate)
-
-    def interval_s(self, rate: float) -> float:
-        """Return the time between the starts on one worker."""
-        return self._workers / rate
+        self._share_free_at[name] = start + self._workers / rate
+        self.use.add(name, self._workers / rate, tx.now)
 
     def store(self, tx: TaskTransaction) -> Queries[set[str]]:
         """Store the new starts. Returns the names whose tasks must not start, because another worker was quicker."""

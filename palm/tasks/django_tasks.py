@@ -19,7 +19,6 @@ from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
 from palm.tasks.dispatch.claims import SIZE, Claims, earliest_ready_at, within_window
-from palm.tasks.dispatch.local_runner import RATE_HOLD_S
 from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.django_candidates import IS_IN_LANE, Candidate, Candidates
 from palm.tasks.django_rates import Rates, max_burst
@@ -86,8 +85,6 @@ class DjangoTasks:
         self._claims = claims
         self._wake = wake
         self._rates = Rates(instance.name)
-        self._rate_held_until: dict[str, float] = {}
-        """For each name that has left a free slot unused because of its rate, when the start after the next is due."""
         self._loaded_schedules: deque[DeclaredSchedule] = deque()
         self._awaited_until: dict[Lane, float] = {}
         """The lanes whose next task is waiting for a child process. Those of lower priority wait too."""
@@ -173,9 +170,8 @@ class DjangoTasks:
         return bool(tx.execute(sql, [tx.namespace, self._instance.name, lane.key, name, before]))
 
     def held_by_rate(self) -> list[str]:
-        """List the names whose tasks wait for their `rate`, and not for a slot. Thread-safe."""
-        since = self._instance.host.wall() / 1e9 - RATE_HOLD_S
-        return [name for name, until in self._rate_held_until.copy().items() if until > since]
+        """List the names whose tasks use up their `rate`. Thread-safe."""
+        return self._rates.use.exhausted(self._instance.host.wall() / 1e9)
 
     def _held_back(self, tx: TaskTransaction, lane: Lane, names: Sequence[str], paused: set[str]) -> set[str]:
         """Return those of the names whose tasks cannot start now, because of a pause, a rate or a missing child."""
@@ -205,8 +201,7 @@ class DjangoTasks:
         heads = {name: number for name, number in heads.items() if name not in paused}
         candidates = Candidates(tx, self._instance.name, lane, heads)
         for name in list(heads):
-            if self._drop_if_over_rate(tx, name, candidates, choice) and (rate := self._rate_of(name)):
-                self._rate_held_until[name] = self._rates.next_start(tx, name, rate) + self._rates.interval_s(rate)
+            self._drop_if_over_rate(tx, name, candidates, choice)
         if lane in self._claims.plain_turn_at:
             yield from candidates.order_by_turn(self._claims.plain_turn_at[lane], count)
         yield from self._fill(tx, candidates, choice, count)

@@ -108,7 +108,7 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     registration_problem: str = ""
     """The reason why the instance cannot register, if any."""
     held_by_rate: list[str] = []
-    """The functions and Django names whose tasks wait for their `rate`, although the instance has a free slot."""
+    """The functions and Django names whose tasks use up the instance's share of their `rate`."""
 
 
 class CancelJob(Struct, tag="cancel"):

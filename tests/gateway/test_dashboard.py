@@ -359,10 +359,13 @@ def test_function_that_fails_after_its_only_retry_is_a_problem() -> None:
         assert titles(dashboard.after(3)) == [("critical", "a.price fails for 100% of its messages")]
 
 
-@pytest.mark.parametrize(("rate", "run_s"), [(2, 0), (2, 0.4), (0.02, 1), (2, 0.7), (2, 900)])
-def test_long_wait_is_blamed_on_a_rate_only_if_that_is_the_limit(rate: float, run_s: float) -> None:
+@pytest.mark.parametrize(
+    ("rate", "run_s", "slots"),
+    [(2, 0, 1), (2, 0.4, 1), (0.02, 1, 1), (4, 0.5, 4), (2, 0.7, 1), (2, 900, 1), (50, 2, 4)],
+)
+def test_long_wait_is_blamed_on_a_rate_only_if_that_is_the_limit(rate: float, run_s: float, slots: int) -> None:
     class Mail(RegisteredServer):
-        @palm.function(rate=f"{rate}/s")
+        @palm.function(rate=f"{rate}/s", concurrency=slots)
         def send(self, message: bytes) -> None:
             time.sleep(run_s)
 
@@ -372,5 +375,5 @@ def test_long_wait_is_blamed_on_a_rate_only_if_that_is_the_limit(rate: float, ru
         sim.run(4)
         for _ in range(4):
             [problem] = dashboard.after(1.1, journal)["problems"]
-            assert ("`rate` of a.send" in problem["advice"]) == (rate * run_s < 1)
-            assert ("add workers" in problem["advice"]) == (rate * run_s > 1)
+            assert ("`rate` of a.send" in problem["advice"]) == (rate * run_s < slots)
+            assert ("add workers" in problem["advice"]) == (rate * run_s > slots)

@@ -32,6 +32,7 @@ from palm.tasks.dispatch.outcomes import (
     outcome_of_failure,
 )
 from palm.tasks.dispatch.pace import Pace
+from palm.tasks.rate_use import RateUse
 from palm.tasks.records import Lane
 from palm.tasks.roster import Claimable
 
@@ -40,9 +41,6 @@ UNLIMITED_SLOTS = 1_024
 
 MANY_AT_ONCE = 100
 """A function without a limit gets a warning if more of its tasks run at once. Few connection pools are larger."""
-
-RATE_HOLD_S = 2.0
-"""A `rate` counts as holding tasks back for this long, plus one of its intervals, after it has last delayed one."""
 
 RESERVATION_NS = 250_000_000
 """How long slots stay reserved for the dispatcher. After that, a stalled journal no longer delays calls."""
@@ -135,6 +133,7 @@ class LocalRunner:
         """The messages whose functions have timed out and not returned, with the claim once that was reported."""
         self._streaks: dict[str, int] = {}
         self._warned_functions: set[str] = set()
+        self._rate_use = RateUse()
         self._next_sequence = 0
         self._invoke_ids = count(_FIRST_INVOKE_ID)
         self._reserved_since: int | None = None
@@ -157,12 +156,8 @@ class LocalRunner:
     def held_by_rate(self) -> list[str]:
         """List the functions whose tasks wait for their `rate`, and not for a slot."""
         wanted = {lane.target.function for lane in self._wanted}
-        since = self._host.now() - RATE_HOLD_S * 1e9
-        return [
-            f"{self._instance.name}.{function}"
-            for function, run_queue in self._scheduler.rate_limited.items()
-            if function in wanted and run_queue.rate_held_until + run_queue.interval_ns > since
-        ]
+        exhausted = self._rate_use.exhausted(self._host.now() / 1e9)
+        return [f"{self._instance.name}.{function}" for function in exhausted if function in wanted]
 
     def set_round_trip(self, round_trip_ns: int) -> None:
         """Adapt the reservations to the journal's usual round-trip time. Thread-safe."""
@@ -328,6 +323,9 @@ class LocalRunner:
         if len(claims) > state.messages(slots):
             state.ahead += [invoke.invoke_id for invoke in invokes]
         self._scheduler.use_slots(function, slots, invokes)
+        if state.capacity.rate and claims:
+            calls = ceil(len(claims) / state.messages(1))
+            self._rate_use.add(function, calls * self._scheduler.rate_limited[function].interval_ns / 1e9, now / 1e9)
         if not state.capacity.calls and len(self._claims) > MANY_AT_ONCE and function not in self._warned_functions:
             self._warn_if_many_run(function)
 
