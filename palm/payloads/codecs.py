@@ -371,6 +371,7 @@ def json_codec_of(
             codec = json_codec(hint, name, role, on_converted)
     except NameError as error:  # an unresolvable hint on a field
         raise TypeError(f"the type hints in {name} cannot be resolved: {error}") from error
+    codec = replace(codec, json_hint=hint)
     return replace(codec, encode=lambda value: remove_marks(codec.encode(value))) if role == "key" else codec
 
 

@@ -340,7 +340,8 @@ class FunctionColumns(msgspec.Struct):
     """The column types that a server reports for one function.
 
     Attributes:
-        takes: The kind of its parameter, if that matters to a source: `arrow` or `pandas` for a table, or `text`.
+        takes: The kind of its parameter, if that matters to a source: `arrow` or `pandas` for a table, `text`, or
+            `json`, which releases up to 0.14.0 do not report.
         returns: The kind of its result, if that matters to a sink: `table`, which includes arrays, or `named tuple`.
     """
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass, field, is_dataclass
 from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
@@ -39,6 +39,8 @@ class ValueCodec:
     encode: Callable[[Any], bytes]
     decoder_for: Callable[[Sequence[bytes]], Callable[[bytes], Any]] | None = None
     """Returns a faster equivalent of `decode` for these payloads. That function may raise any exception."""
+    json_hint: Any = field(default=None, compare=False)
+    """The type hint of a JSON codec, or a dict with the hints of an `rpc` method's arguments."""
 
 
 def nested_hints(hint: Any, *, into_classes: bool = True, into_records: bool = False) -> Iterator[Any]:

@@ -105,7 +105,11 @@ def test_message_whose_own_parts_do_not_combine_contributes_nothing() -> None:
 
 def test_value_is_validated_before_it_is_first_folded() -> None:
     """It may stay the only value for its key."""
-    made = Folding(user_code(joined, None, int), every=0, limit_bytes=17)
+
+    def check(payload: bytes) -> None:
+        int(payload)
+
+    made = Folding(user_code(joined, None, check), every=0, limit_bytes=17)
     made.add(0, [b"1"])
     made.add(1, [b"x"])
     with pytest.raises(UserCodeError):

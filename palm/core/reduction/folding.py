@@ -111,8 +111,10 @@ class UserCode(NamedTuple):
 
     function: Callable[[bytes, bytes], Any]
     key: Callable[[bytes], Any] | None
-    check_first: Callable[[bytes], object] | None
-    """Raises if the first payload of a key has the wrong type. `function` may never get to see that payload."""
+    check_first: Callable[[bytes], bytes | None] | None
+    """Raises if the first payload of a key has the wrong type. `function` may never get to see that payload, so
+    this returns the one to keep in its place if it needs a correction.
+    """
     checked_key: Callable[[Any], Key]
     checked_value: Callable[[Any], bytes]
     max_value_bytes: int
@@ -190,7 +192,7 @@ class Folding:
                         replaced[key] = before
                 else:
                     if check_first is not None:
-                        check_first(payload)
+                        payload = check_first(payload) or payload
                     size_bytes += len(key) + len(payload) + 16
                     partial.firsts.append(sequence)
                 values[key] = payload

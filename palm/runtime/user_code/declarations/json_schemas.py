@@ -91,7 +91,9 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
 def _parameter_kind(payload: Hint) -> str:
     if is_table(payload.required):
         return library_of(payload.required)
-    return "text" if payload.required is str else ""
+    if payload.required is str:
+        return "text"
+    return "json" if is_json(*payload) else ""
 
 
 def _result_kind(result: Hint) -> str:

@@ -34,7 +34,7 @@ from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
 from palm.payloads.pairs import PairCodec
 from palm.runtime.logs.ring import RING
-from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
+from palm.runtime.user_code.declarations.type_hints import CHECK_ATTRIBUTE, with_codec
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
@@ -247,7 +247,7 @@ class FoldCall(RunningFold):
         self._finisher = finisher
         self._error_bytes = 0
         function: Any = context.outcomes.function(name)  # a reducer takes two payloads
-        check_first = getattr(function, DECODER_ATTRIBUTE, None)
+        check_first = getattr(function, CHECK_ATTRIBUTE, None)
         checked_value = partial(_checked_value, self._limit)
         self._code = UserCode(
             function, reducing.key, check_first, _checked_key, checked_value, self._limit, _is_cancelled
