@@ -26,7 +26,7 @@ from palm.messaging.jobs.job import Job
 READ_BYTES = 1 << 16
 MAX_LISTED_FAILURES = 100
 
-_FILE_WITH_COLUMNS = re.compile(r"\.(csv|tsv|(?P<parquet>parquet|pq))(\.(gz|bz2|xz|zst|lz4|zip))?$", re.IGNORECASE)
+_FILE_WITH_COLUMNS = re.compile(r"\.(csv|tsv|(?P<parquet>parquet|pq))(\.(gz|gzip|bz2|xz|zst|lz4|zip))?$", re.IGNORECASE)
 
 
 def add_arguments(parser: CommandParser) -> None:

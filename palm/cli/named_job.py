@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from palm.named_jobs.run import Run
     from palm.wire.source_record import Record
 
-_CSV_OPTIONS = ("delimiter", "quoting", "nulls", "types", "decimal", "date_format")
+_CSV_OPTIONS = ("delimiter", "quoting", "nulls", "types", "decimal", "date_format", "columns")
 _FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OPTIONS)
 _SINK_OPTIONS = ("replace", "partition_by")
 _NIGHTLY_OPTIONS = ("incremental", "continues", *_SINK_OPTIONS)
@@ -99,6 +99,14 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--quoting", action=argparse.BooleanOptionalAction, help="let quote marks enclose CSV cells (default: detected)"
     )
+    group.add_argument(
+        "--columns",
+        action="extend",
+        type=lambda names: [name.strip() for name in names.split(",")],
+        metavar="COLUMN[,...]",
+        help="names for the columns of CSV files that have no header",
+    )
+    group.add_argument("--co", dest="continues", help=argparse.SUPPRESS)  # an abbreviation
     group.add_argument("--nulls", action="append", metavar="TEXT", help="CSV text for a missing value; repeatable")
     group.add_argument(
         "--types",
@@ -228,6 +236,8 @@ def _check(args: argparse.Namespace) -> None:
         raise BadRequest("--query and --in are both sources: give only one")
     if args.database and not (args.query or args.table):
         raise BadRequest("--database applies only to --query and --table")
+    if "" in (args.columns or ()):
+        raise BadRequest("--columns has an empty name: name every column, as in --columns id,price")
     if args.select and not _reads_files(args):
         raise BadRequest("--select needs Parquet files: add --in FILE")
     if not _reads_files(args) and _options_that_are_set(args, _FILE_OPTIONS):

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from palm.connectors.files.formats.csv_cells import Spellings
+from palm.connectors.files.formats.csv_header import CsvHeader
 from palm.connectors.files.formats.csv_rows import FileDecisions, Survey
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.direct.splits import InputSplit, Slice, WrittenFile, WrittenTable
@@ -185,6 +186,8 @@ class Answer(Struct, kw_only=True):
     findings: list[Finding] = []
     leading_failures: int = 0
     """How many of the failures came before the first message that was delivered, if there is one."""
+    headers: list[CsvHeader] = []
+    """The headers of the CSV files, without those that have the same columns as the one before."""
 
 
 def encode_request(request: SplitRequest, *, needs_current_worker: bool) -> bytes:

@@ -30,8 +30,9 @@ class DataWarnings:
 
     def __init__(self, job_name: str = "", stored: Iterable[Row] = ()) -> None:
         self._job_name = job_name
-        self._warned: dict[bytes, object] = {key: None for _, key, _ in stored}
-        self._unsaved: list[bytes] = []
+        self._values: dict[bytes, bytes] = {key: value for _, key, value in stored}
+        self._warned: dict[bytes, object] = dict.fromkeys(self._values)
+        self._unsaved: list[tuple[bytes, bytes]] = []
 
     def warn(self, kind: str, subject: str, text: str) -> None:
         """Log `text`, unless the job has had this warning."""
@@ -42,7 +43,7 @@ class DataWarnings:
         new = [subject for subject in subjects if self._reserve(_key_of(kind, subject))]
         if new:
             self.warn_always(describe(new))
-            self._unsaved.extend([_key_of(kind, subject) for subject in new])
+            self._unsaved.extend([(_key_of(kind, subject), b"") for subject in new])
 
     def warn_always(self, text: str) -> None:
         """Log `text` as one line, and do not remember it."""
@@ -52,18 +53,29 @@ class DataWarnings:
         """Keep a warning from appearing for the rest of the job's life."""
         key = _key_of(kind, subject)
         if self._reserve(key):
-            self._unsaved.append(key)
+            self._unsaved.append((key, b""))
 
     def has_warned(self, kind: str, subject: str) -> bool:
         return _key_of(kind, subject) in self._warned
 
-    def unsaved(self) -> list[bytes]:
-        """Return the keys of the warnings that the journal lacks, for `save_warnings`."""
+    def load_note(self, kind: str, subject: str) -> bytes:
+        """Return the job's last value for `save_note`, which is empty if there is none."""
+        return self._values.get(_key_of(kind, subject), b"")
+
+    def save_note(self, kind: str, subject: str, value: bytes) -> None:
+        """Store a fact that a later run needs for a warning. `kind` must differ from that of every warning."""
+        if value != self.load_note(kind, subject):
+            key = _key_of(kind, subject)
+            self._values[key] = value
+            self._unsaved.append((key, value))
+
+    def unsaved(self) -> list[tuple[bytes, bytes]]:
+        """Return the keys and values that the journal lacks, for `save_warnings`."""
         return list(self._unsaved)
 
-    def mark_saved(self, keys: Sequence[bytes]) -> None:
+    def mark_saved(self, records: Sequence[tuple[bytes, bytes]]) -> None:
         """Note that the last result of `unsaved` has been committed."""
-        del self._unsaved[: len(keys)]
+        del self._unsaved[: len(records)]
 
     def _reserve(self, key: bytes) -> bool:
         claim = object()
@@ -74,8 +86,8 @@ def stored_warnings_query(job: int) -> Statement:
     return JobRecords(job, RecordKind.WARNINGS).all_query()
 
 
-def save_warnings(tx: Transaction, job: int, keys: Iterable[bytes]) -> None:
-    JobRecords(job, RecordKind.WARNINGS).save(tx, [(0, key, b"") for key in keys])
+def save_warnings(tx: Transaction, job: int, records: Iterable[tuple[bytes, bytes]]) -> None:
+    JobRecords(job, RecordKind.WARNINGS).save(tx, [(0, key, value) for key, value in dict(records).items()])
 
 
 def _key_of(kind: str, subject: str) -> bytes:

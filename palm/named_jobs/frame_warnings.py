@@ -1,4 +1,4 @@
-"""The warnings that a job's data frames differ from those of pandas, or that its times of day lose nanoseconds.
+"""The warnings that a job's data frames differ from those of pandas, and others that a file's rows can cause.
 
 Sources and sinks report a `Finding` for each column. In a direct job they run in the workers, which cannot know what
 the job has logged, so their answers carry the findings to the client. Only the client turns findings into text.
@@ -23,6 +23,7 @@ UNREAD_INDEX = "unread index"
 UNRETURNED_INDEX = "unreturned index"
 UNNAMED_INDEX = "unnamed index"
 TRUNCATED_TIMES = "truncated times"
+REPEATED_HEADER = "repeated header"
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -32,6 +33,7 @@ class Finding(msgspec.Struct, frozen=True):
         column: The name of the column or index, or "" for an unnamed index.
         type_name: The class to suggest in `types=`, if that option is the remedy.
         nulls: The texts to suggest in `nulls=`.
+        line: The line of the file, if the cause is one row.
     """
 
     kind: str
@@ -39,6 +41,7 @@ class Finding(msgspec.Struct, frozen=True):
     column: str
     type_name: str = ""
     nulls: tuple[str, ...] = ()
+    line: int = 0
 
 
 class FrameWarnings:
@@ -125,6 +128,13 @@ def _truncated_times(findings: Sequence[Finding]) -> str:
     )
 
 
+def _repeated_header(findings: Sequence[Finding]) -> str:
+    return (
+        f"repeats its header in line {findings[0].line}, as after joining files with cat, and such lines are read as "
+        "rows: remove them from all files, or read the original files with a glob"
+    )
+
+
 _TEXTS: dict[str, Callable[[Sequence[Finding]], str]] = {
     NUMBERS_AS_TEXT: _numbers_as_text,
     MISSING_INTEGERS: _missing_integers,
@@ -132,6 +142,7 @@ _TEXTS: dict[str, Callable[[Sequence[Finding]], str]] = {
     UNRETURNED_INDEX: _unreturned_index,
     UNNAMED_INDEX: _unnamed_index,
     TRUNCATED_TIMES: _truncated_times,
+    REPEATED_HEADER: _repeated_header,
 }
 
 

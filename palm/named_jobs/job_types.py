@@ -135,6 +135,7 @@ class JobTypes:
 
         types = JobTypes(self._route, describe)
         types.warnings = self.warnings
+        types.frames = FrameWarnings(self.warnings)
         return types
 
     def add_fields(self, fields: dict[str, ColumnType]) -> None:

@@ -72,7 +72,9 @@ class RecordKind(IntEnum):
     """`(the stage's index, "")`: `WaitingRecord`."""
 
     WARNINGS = -113
-    """`(0, hash of a warning's kind and subject)`: empty. It exists once the job has logged that warning."""
+    """`(0, hash of a warning's kind and subject)`: empty. It exists once the job has logged that warning.
+    A record with a value is a note for a later warning, such as the header of the first CSV file.
+    """
 
     EARLIER_JOBS = -115
     """`(0, the token of a job that this one continues, directly or not)`: the root of that job's source, as text."""

@@ -16,6 +16,7 @@ from palm.connectors.files.source.column_options import check_column_options, wa
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.incremental_source import IncrementalSource
+from palm.connectors.files.source.table_warning import warn_of_tables
 from palm.connectors.files.storage.concurrency import BackgroundCall
 from palm.connectors.files.storage.locations import (
     FileInfo,
@@ -348,6 +349,7 @@ class FilesInternals:
         self._files._check_sinks(location, listing)
         check_column_options(self.read_options, location.url, listing)
         warn_of_unused_types(self.read_options, location.url, listing, self._files._types.warnings)
+        warn_of_tables(location, listing, self._files._types.warnings)
         return location, listing
 
 

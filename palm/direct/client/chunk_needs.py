@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Collection, Iterable
 
 from palm.connectors.files.formats.format_table import FORMATS, format_of
+from palm.connectors.files.formats.parquet_format import has_gzip_suffix
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.storage.locations import split_compression
 from palm.direct import chunk_marks
@@ -46,4 +47,4 @@ class ChunkNeeds:
 
 def _has_undecided_format(name: str) -> bool:
     """Whether only a file's content shows its format."""
-    return name.endswith(".zip") or split_compression(name)[0].endswith(".json")
+    return name.endswith(".zip") or has_gzip_suffix(name) or split_compression(name)[0].endswith(".json")

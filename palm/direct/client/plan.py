@@ -136,6 +136,12 @@ class Plan:
             self.inputs.forget(unread)
             self._apply(InputChange(dropped=unread))
 
+    def has_pending_before(self, file: str, *, replaced: bytes, rest: Sequence[InputSplit]) -> bool:
+        """Whether a file with an earlier name is unfinished, once the split `replaced` has given way to its rest."""
+        with self._threads.changed:
+            splits = [*rest, *(split for key, split in self.splits.items() if key != replaced)]
+        return any(encodable(file_range.file) < file for split in splits for file_range in split.ranges)
+
     def _pending_ranges(self) -> dict[bytes, list[FileRange]]:
         pending: dict[bytes, list[FileRange]] = {}
         for split in self.splits.values():

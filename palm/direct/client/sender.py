@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, fields
+from functools import partial
 from itertools import count
 from math import inf
 from typing import Any, NamedTuple, Sequence
@@ -17,6 +18,8 @@ from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
 from palm.connectors.files.formats.csv_rows import Survey
+from palm.connectors.files.source.header_check import HeaderCheck
+from palm.connectors.files.storage.locations import without_secrets
 from palm.core.event import RowSummary
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Peer, Status
@@ -83,6 +86,7 @@ class SplitSender:
         """The splits that have been sent, by their sequence numbers."""
         self._sequences = count()
         self._surveys = Surveys()
+        self._headers = HeaderCheck(without_secrets(source.url), source.read_options, context.traits.types.warnings)
         self._downloaded_by: dict[bytes, Peer] = {}
         """The worker that has the start of a queued split in its cache, by the split's key."""
         self._problems: dict[bytes, Counter[Peer]] = {}
@@ -246,6 +250,8 @@ class SplitSender:
         self._traits.types.add_dumped(answer.types)
         self._traits.types.add_arrow_types(answer.arrow_types)
         self._traits.types.frames.report(answer.findings)
+        self._headers.add(answer.headers)
+        self._headers.choose_first(partial(self._plan.has_pending_before, replaced=key, rest=rest))
         keys = self._plan.commit_answer(key, rest, answer)
         if split.partitions:
             self._warn_of_rejected_totals(answer)

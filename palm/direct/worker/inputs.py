@@ -8,6 +8,7 @@ from typing import Iterator
 
 import msgspec
 
+from palm.connectors.files.formats.csv_header import CsvHeader
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey
 from palm.connectors.files.storage.locations import FileInfo, without_secrets
 from palm.direct.messages import Answer, Conclusions, SplitRequest
@@ -64,6 +65,7 @@ class SplitInput:
                     return
                 if isinstance(source.reader, CsvRows):
                     source.reader.may_survey = not self._shares_surveys(file_range)
+                    self._add_header(source.reader.header)
                 self._unchecked = file_range
                 for rows in source.blocks(as_columns=as_columns, block_size=block_size):
                     self._answer.needed_survey = source.needed_survey
@@ -77,6 +79,11 @@ class SplitInput:
         """Call this once the answer has its rest. Raises JobChanged if a partly read file has changed."""
         self._check_unchanged()
         self._small_files.release(self._answer.rest)
+
+    def _add_header(self, header: CsvHeader | None) -> None:
+        headers = self._answer.headers
+        if header is not None and (not headers or headers[-1].columns != header.columns):
+            headers.append(header)
 
     def _check_unchanged(self) -> None:
         """Raise JobChanged if the last file has changed while it was being read."""

@@ -15,6 +15,7 @@ from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Surve
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest
 from palm.connectors.files.formats.parquet import ParquetRows
+from palm.connectors.files.formats.parquet_format import has_gzip_suffix
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.formats.text import byte_offset_of
 from palm.connectors.files.source import chunks
@@ -195,6 +196,8 @@ class RangeReader:
 
     def stored_mark(self, mark: Any) -> Any:
         """Return the `Position.mark` for one of the reader's offsets."""
+        if mark is None and self.format == "parquet" and has_gzip_suffix(self.range.file):
+            mark = 0  # a worker of 0.14.0 takes the file for one message, and without a mark would skip the range
         return chunk_marks.wrapped(mark) if self.has_new_chunks else mark
 
     def _choose_chunks(self) -> bool:

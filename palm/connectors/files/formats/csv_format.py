@@ -18,6 +18,8 @@ from palm.connectors.files.formats.line_formats import open_text
 from palm.connectors.files.formats.text import TextFile
 from palm.connectors.files.storage.locations import Location
 from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.text.printable import encodable
+from palm.named_jobs.frame_warnings import REPEATED_HEADER, Finding
 from palm.named_jobs.row_values import as_text
 
 
@@ -26,7 +28,15 @@ def open_csv(request: OpenRequest) -> Reader:
     text = open_text(request, any_newline=True)
     is_tsv = location.inner_name(request.name).lower().endswith(".tsv")
     reopen = partial(_reopen, location, text)
-    rows = CsvRows(text, options, request.hinted_fields(), is_tsv=is_tsv, reopen=reopen, decisions=request.decisions)
+    rows = CsvRows(
+        text,
+        options,
+        request.hinted_fields(),
+        is_tsv=is_tsv,
+        reopen=reopen,
+        decisions=request.decisions,
+        on_repeated_header=partial(_report_repeated_header, request),
+    )
     request.types.add_source(None if options.chunk else rows.types)
     return rows
 
@@ -68,6 +78,11 @@ def column_names(batches: Iterable[bytes], known: Sequence[str]) -> list[str]:
         except ValueError:
             names |= dict.fromkeys(chain.from_iterable(decode_rows(lines)))
     return list(names)
+
+
+def _report_repeated_header(request: OpenRequest, line: int) -> None:
+    place = f"{request.name!r} in {encodable(request.location.url)}"
+    request.types.frames.report([Finding(REPEATED_HEADER, place, "", line=line)])
 
 
 def _choose_header(content: Content) -> list[str]:

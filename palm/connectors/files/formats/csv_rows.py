@@ -13,12 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, compress, islice, repeat
+from operator import contains
 from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Mapping, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.block import Block, ColumnRows, record_class_for
-from palm.connectors.files.formats.csv_cells import OMITTED, Spellings
+from palm.connectors.files.formats.csv_cells import NUMBER_KINDS, OMITTED, Spellings
 from palm.connectors.files.formats.csv_columns import Column, ColumnConverter
 from palm.connectors.files.formats.csv_dialect import (
     detect_delimiter,
@@ -28,10 +29,13 @@ from palm.connectors.files.formats.csv_dialect import (
     split_rows,
     without_trailing_blanks,
 )
+from palm.connectors.files.formats.csv_header import CsvHeader
 from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls, without_formula_escape
+from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.formats.text import BLANK, TextFile
 from palm.connectors.files.read_options import ReadOptions
 from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.text.printable import encodable
 from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, Field, kind_of, type_of_hint
@@ -46,6 +50,10 @@ _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
 _encode_lines = msgspec.json.Encoder().encode_lines
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
+_BACKSLASH_ADVICE = (
+    "it has a backslash before a quote mark, as Spark writes CSV, but PALM expects doubled quote marks: write the file "
+    """with .option("escape", '"'), or as Parquet"""
+)
 
 
 Survey = Literal["quoting", "spellings"]
@@ -76,6 +84,7 @@ class CsvRows:
     """Reads the rows after the header. A row that cannot be parsed becomes an `Unreadable`.
 
     Attributes:
+        header: The file's header, or None if it is empty or the options name the columns.
         types: The types to which columns are converted.
         decisions: The conclusions so far, which other readers of the file may share.
         line_chars: The mean length of the file's first lines.
@@ -91,17 +100,19 @@ class CsvRows:
         is_tsv: bool,
         reopen: Callable[[], ContextManager[Iterator[str]]],
         decisions: FileDecisions | None = None,
+        on_repeated_header: Callable[[int], None] = lambda line: None,
     ) -> None:
         """Read the header row. Raises BadRequest if the header does not match the rows below it.
 
         `fields` come from the type hints of the function that receives the rows, and `options.types` overrides them.
-        `reopen` opens the file a second time, to look at all of it.
+        `reopen` opens the file a second time, to look at all of it. `on_repeated_header` receives a line number.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self.text = text
         self.seek = text.seek
         self._options = options
         self._reopen = reopen
+        self._on_repeated_header = on_repeated_header
         self._row_lines: list[str] = []
         self._pending_lines: deque[str] = deque()
         """Lines that were read ahead, or that must be parsed again because an unclosed quote had joined them."""
@@ -110,7 +121,7 @@ class CsvRows:
         sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
         if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
-        deque(islice(text, skip_lines), maxlen=0)
+        last_skipped = deque(islice(text, skip_lines), maxlen=1)
         self._skip_lines = skip_lines
         self.line_chars = len(text.sample) // max(1, len(sample)) + 1
         self.delimiter = (
@@ -133,9 +144,14 @@ class CsvRows:
         is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
         self._is_padded = is_padded and f'{self.delimiter}"' not in first_line
         self._width = 0
+        # With `columns`, the file's own header is the last line that is skipped, if there is one.
+        self._header_cells = self._split_skipped("".join(last_skipped)) if options.columns else []
         self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
         self._width = len(self._columns)
+        names = tuple(self._columns)
         self._choose_parsers(fields)
+        self.header = self._describe_header(names, fields) if names and not options.columns else None
+        self._may_convert_header = self._could_be_row(self._header_cells)
         self._record_class = None if options.spreadsheet else record_class_for(self._columns)
         """None if each row must be converted alone."""
 
@@ -155,6 +171,7 @@ class CsvRows:
                     columns = self._convert_columns(cells, partial(_lines_of, text))
                     values, classes = [column.values for column in columns], [column.cls for column in columns]
                     self.text.line_number += (count := len(values[0]))
+                    self._find_header(self.text.last_line_numbers(count), cells)
                     rows = ColumnRows(self._columns, values, classes, self._record_class, len(text))
                     return Block(self.text.last_line_numbers(count), rows)
         lines = _lines_of(text)
@@ -165,6 +182,7 @@ class CsvRows:
         line_numbers = self.text.last_line_numbers(len(lines))
         if columns := self._split_plainly("".join(lines), len(lines)):
             if payloads := self._convert_plainly(columns, lines):
+                self._find_header(line_numbers, columns)
                 return Block(line_numbers, payloads)
             return self._convert_around_words(line_numbers, columns, lines)
         if rows := self._split_whole_lines(lines):
@@ -173,7 +191,8 @@ class CsvRows:
         numbers, texts, width = [], [], self._width
         for row in self._rows():
             if isinstance(row, list) and (len(row) < width or "".join(row[width:]).strip()):
-                row = self._unreadable(f"expected {width} fields separated by {self.delimiter!r}, found {len(row)}")
+                problem = f"expected {width} fields separated by {self.delimiter!r}, found {len(row)}"
+                row = self._unreadable(self._with_advice(problem))
             numbers.append(self._line)
             rows.append(row[:width] if isinstance(row, list) else row)
             texts.append("".join(self._row_lines))
@@ -209,6 +228,30 @@ class CsvRows:
         if not self.may_survey:
             raise SurveyNeeded(survey)
 
+    # -- the header ---------------------------------------------------------------------------------------------------
+
+    def _describe_header(self, names: tuple[str, ...], fields: Mapping[str, Field]) -> CsvHeader:
+        matched = [name for name in self._columns if name in fields or name in self._options.types]
+        file = encodable(self.text.name)
+        return CsvHeader(file, names, tuple(map(simplified_name, [*matched, *cells_in(file)])))
+
+    def _split_skipped(self, line: str) -> list[str]:
+        return next(iter(_read_leniently(self._parse([line.lstrip("\ufeff")]))), [])
+
+    def _could_be_row(self, cells: list[str]) -> bool:
+        """Whether a block with these cells may be converted as a whole. A word among numbers is converted alone."""
+        if len(cells) != self._width:
+            return False
+        numbers = [cell for cell, field in zip(cells, self._fields, strict=True) if kind_of(field.type) in NUMBER_KINDS]
+        return not any(cell[:1].isalpha() and cell not in self._options.nulls for cell in numbers)
+
+    def _find_header(self, numbers: Sequence[int], cells: list[Any]) -> None:
+        """Report the first row that repeats the header, given the cells of each column of a converted block."""
+        if self._may_convert_header and all(map(contains, cells, self._header_cells)):
+            rows = list(map(list, zip(*cells, strict=True)))
+            if self._header_cells in rows:
+                self._on_repeated_header(numbers[rows.index(self._header_cells)])
+
     # -- cells --------------------------------------------------------------------------------------------------------
 
     def _choose_parsers(self, hinted: Mapping[str, Field]) -> None:
@@ -230,7 +273,9 @@ class CsvRows:
 
     def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
         """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
-        if Unreadable not in map(type, rows) and (payloads := self._convert_plainly([*zip(*rows, strict=True)], texts)):
+        cells = [] if Unreadable in map(type, rows) else [*zip(*rows, strict=True)]
+        if payloads := self._convert_plainly(cells, texts):
+            self._find_header(numbers, cells)
             return dict(zip(numbers, payloads, strict=True))
         return self._convert_in_parts(numbers, rows, texts)
 
@@ -261,6 +306,8 @@ class CsvRows:
     def _convert_carefully(self, number: int, row: Sequence[str] | Unreadable, text: str) -> bytes | Unreadable:
         if isinstance(row, Unreadable):
             return row
+        if list(row) == self._header_cells:
+            self._on_repeated_header(number)
         if self._options.spreadsheet:
             row = list(map(without_formula_escape, row))
         record: dict[str, Any] = dict(zip(self._columns, row, strict=True))
@@ -316,6 +363,8 @@ class CsvRows:
         header_location = f"line {self.text.line_number} ({self.delimiter.join(names)!r:.60})"
         if is_title(names, rows):
             advice = _HEADER_ADVICE + ", or pass delimiter=',' if it has only one column" * (len(names) == 1)
+            if '\\"' in self.text.sample:
+                advice += f". If that line is the file's header, the cause is that {_BACKSLASH_ADVICE}"
             raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {advice}")
         if names and all(re.fullmatch(r"-?\d+[.,]\d+|-?\d{1,3}", name) for name in names):
             raise BadRequest(f"{header_location} has numbers instead of column names: {_HEADER_ADVICE}")
@@ -326,6 +375,7 @@ class CsvRows:
                     f"{header_location} has {count} columns called {name!r}: pass skip_lines=1 to skip the header, "
                     "and columns=[...] to give each column a unique name"
                 )
+        self._header_cells = header[: len(names)]
         return names
 
     def _split_plainly(self, text: str, line_count: int) -> list[list[str]]:
@@ -396,8 +446,9 @@ class CsvRows:
                 row = next(self._parse(chain([first], self._lines())))
             except csv.Error as error:
                 self._pending_lines.extendleft(reversed(lines[1:]))
+                problem = self._with_advice(f"a quoted field is not closed properly ({error})")
                 del lines[1:]
-                yield self._unreadable(f"a quoted field is not closed properly ({error})")
+                yield self._unreadable(problem)
             else:
                 if "".join(row).strip(BLANK) or self._is_empty_record(row):
                     yield row
@@ -424,6 +475,10 @@ class CsvRows:
             if len(line) > MAX_PAYLOAD_BYTES:
                 raise csv.Error("line too long")
             yield line
+
+    def _with_advice(self, problem: str) -> str:
+        has_backslash = any('\\"' in line for line in self._row_lines)
+        return f"{problem}; {_BACKSLASH_ADVICE}" if has_backslash else problem
 
     def _unreadable(self, problem: str) -> Unreadable:
         return self.text.unreadable(self._line, "".join(self._row_lines), problem)

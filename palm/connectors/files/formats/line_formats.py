@@ -19,6 +19,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import with_base64
+from palm.payloads.exported_json import describe_non_finite
 
 _JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
 """Matches a line that begins a multi-line JSON value."""
@@ -118,5 +119,6 @@ class _Lines:
                     if self._is_json:
                         _check_json(payload)
                 except (ValueError, RecursionError) as error:
-                    records[number] = self.text.unreadable(number, line, str(error))
+                    problem = "; ".join(filter(None, [str(error), describe_non_finite(line)]))
+                    records[number] = self.text.unreadable(number, line, problem)
         return records

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from itertools import chain, islice
 from typing import Any, BinaryIO, Iterator
 
@@ -13,6 +14,8 @@ from palm.connectors.files.storage.column_file import open_columns
 from palm.connectors.files.storage.read_ahead import small_file_bytes
 from palm.payloads.column_types import ColumnType
 
+_PARQUET_SIGNATURE = b"PAR1"
+_GZIP_SIGNATURE = b"\x1f\x8b"
 _SAMPLE_BATCHES = 8
 """The number of batches from which the schema of a Parquet file is guessed."""
 
@@ -20,10 +23,36 @@ _SAMPLE_BATCHES = 8
 def open_parquet(request: OpenRequest) -> Reader:
     location, name, options, stack = request.location, request.name, request.options, request.stack
     columns = open_columns(location, name, small_file_bytes(selects_columns=bool(options.select)))
-    file = stack.enter_context(columns) if columns else stack.enter_context(location.open_for_reading(name))
+    # Such a suffix usually names the codec of the pages inside the file, as in pandas' manual.
+    may_be_gzip = name.lower().endswith((".gz", ".gzip"))
+    file: Any = stack.enter_context(columns or location.open_for_reading(name, decompress=not may_be_gzip))
+    if may_be_gzip and _is_gzip(file):
+        if columns:  # it would send a request for each small read
+            file = stack.enter_context(location.open_for_reading(name, decompress=False))
+        file = stack.enter_context(gzip.GzipFile(fileobj=file, mode="rb"))
     parquet = ParquetRows(name, file, request.types, options.chunk, options.select)
     request.types.add_source(None if options.chunk else parquet.types)
     return parquet
+
+
+def has_gzip_suffix(name: str) -> bool:
+    """Whether a name ends like `.parquet.gzip`, which releases up to 0.14.0 take for an unknown suffix."""
+    return name.lower().endswith((".parquet.gzip", ".pq.gzip"))
+
+
+def is_read_as_parquet(request: OpenRequest) -> bool:
+    """Decide about a file for which `has_gzip_suffix` is true, if the job has no `format`."""
+    options, types = request.options, request.types
+    if options.unknown_suffix == "whole" and not (options.select or types.payload() or types.parameter()):
+        return False  # the function takes bytes, and may parse the whole file itself
+    with request.location.open_for_reading(request.name) as file:
+        return file.read(len(_PARQUET_SIGNATURE)).startswith((_PARQUET_SIGNATURE, _GZIP_SIGNATURE))
+
+
+def _is_gzip(file: BinaryIO) -> bool:
+    is_gzip = file.read(len(_GZIP_SIGNATURE)) == _GZIP_SIGNATURE
+    file.seek(0)
+    return is_gzip
 
 
 def write_parquet_rows(file: BinaryIO, content: Content) -> None:

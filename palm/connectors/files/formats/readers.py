@@ -10,9 +10,9 @@ import msgspec
 from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.format_table import FORMATS, format_of
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
+from palm.connectors.files.formats.parquet_format import has_gzip_suffix, is_read_as_parquet
 from palm.connectors.files.formats.text import SAMPLE_BYTES
 from palm.connectors.files.read_options import Format
-from palm.connectors.files.storage.locations import Location
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest
 from palm.named_jobs.unreadable import Unreadable
@@ -21,7 +21,7 @@ from palm.named_jobs.unreadable import Unreadable
 def open_reader(request: OpenRequest) -> tuple[Reader, Format]:
     """Open a file for parsing. Raises BadRequest if the file as a whole is not in the expected format."""
     options = request.options
-    format = options.format or _detect_format(request.location, request.name) or options.unknown_suffix
+    format = options.format or _detect_format(request) or options.unknown_suffix
     if options.select and format != "parquet":
         raise BadRequest(f"select= applies only to Parquet files, and its format is {format!r}")
     return FORMATS[format].open(request), format
@@ -45,8 +45,11 @@ def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[
         size_bytes -= block_bytes
 
 
-def _detect_format(location: Location, name: str) -> Format | None:
+def _detect_format(request: OpenRequest) -> Format | None:
     """Return the format for a file's suffix. For `.json`, the content decides between JSON Lines and one document."""
+    location, name = request.location, request.name
+    if has_gzip_suffix(name):
+        return "parquet" if is_read_as_parquet(request) else None
     inner_name = location.inner_name(name)
     if not inner_name.lower().endswith(".json"):
         return format_of(inner_name)

@@ -7,6 +7,7 @@ from typing import Sequence
 
 from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.formats.format_table import format_of
+from palm.connectors.files.formats.parquet_format import has_gzip_suffix
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.storage.locations import FileInfo, split_compression
 from palm.errors import BadRequest
@@ -48,5 +49,7 @@ def warn_of_unused_types(options: ReadOptions, url: str, listing: Sequence[FileI
 def _may_have_format(file: FileInfo, format: Format, options: ReadOptions) -> bool:
     if options.format:
         return options.format == format
+    if has_gzip_suffix(file.name):
+        return format == "parquet"
     stem, compression = split_compression(file.name)
     return compression == "zip" or format_of(stem) == format  # the name inside an archive decides

@@ -14,6 +14,7 @@ from typing import Any, Callable, Iterator, Mapping, Sequence
 import msgspec
 
 from palm.connectors.files.formats.block import Block
+from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.parquet import ParquetRows
@@ -22,6 +23,7 @@ from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
 from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.frame_checks import FrameChecks
+from palm.connectors.files.source.header_check import HeaderCheck
 from palm.connectors.files.source.partitions import Partitions, add_columns
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
@@ -84,6 +86,7 @@ class FileSource:
         self._location = location
         self._options = options
         self._partitions = Partitions([])
+        self._headers = HeaderCheck(location.url, options, types.warnings)
         self._constants: dict[str, Any] = {}
         """The partition columns of the current file."""
         self._stack = ExitStack()
@@ -246,6 +249,9 @@ class FileSource:
         self._reader, self._format = open_reader(
             OpenRequest(self._location, file.name, self._options, self._types, fields, self._stack)
         )
+        if use_hints and isinstance(self._reader, CsvRows) and self._reader.header:
+            self._headers.add([self._reader.header])
+            self._headers.choose_first()
         checks = FrameChecks(
             self._location.url, self._reader, self._options, self._types, self._partitions.text_columns
         )

@@ -24,6 +24,7 @@ from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
 from palm.connectors.files.storage.s3_requests import may_have_objects
 from palm.connectors.files.storage.s3_session import use_fast_session
+from palm.connectors.files.storage.table_folders import find_tables
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
 from palm.named_jobs.azure_containers import CONTAINER_PATTERN, without_container
@@ -153,6 +154,8 @@ class Location:
         """The query string of a URL. It is not part of the file's name, and may hold a signature that changes."""
         self.downloaded: dict[str, bytes] = {}
         """The content of the file that is being read, by its name, if it was read ahead."""
+        self.tables: dict[str, str] = {}
+        """The result of `find_tables` for the listings so far."""
         try:
             self.fs, path = _filesystem(url, storage_options)
         except (ImportError, ValueError) as error:
@@ -258,6 +261,7 @@ class Location:
         else:
             infos = self._list(self.root + directory)
         entries = [(info["name"].removeprefix(self.root), info) for info in infos]
+        self.tables.update(find_tables(name for name, _ in entries))
         folders = {name.rstrip("/") for name, info in entries if info["type"] == "directory"}
         parents = {name[: slash.start()] for name, _ in entries for slash in re.finditer("/", name)}
         markers = folders | parents  # an empty object may mark a folder
