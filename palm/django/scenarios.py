@@ -46,7 +46,10 @@ def setup() -> None:
     for name in [name for name in sys.modules if name not in earlier]:
         if is_user_file(vars(sys.modules[name]).get("__file__") or "<none>"):
             _project[name] = sys.modules[name]
-    connections.close_all()  # an earlier run's database is gone
+    for connection in connections.all(initialized_only=True):
+        # A real run's client loads its payload function on an event loop, where Django refuses even a needless `close`.
+        if connection.connection is not None:
+            connection.close()  # an earlier run's database is gone
 
 
 def _restore(name: str, module: ModuleType) -> None:

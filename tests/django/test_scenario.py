@@ -44,6 +44,8 @@ def test_worker_that_would_not_see_the_tasks_is_refused(project):
 @pytest.mark.sample("holds")
 @pytest.mark.parametrize("verdict", ["holds", "broken"])
 def test_both_worlds_agree(project, verdict):
+    replace(project / "scenario.py", "def migrate", "def orders(random):\n    return range(5)\n\n\ndef migrate")
+    replace(project / "crash.yaml", "payload: numbers", 'payload: "scenario.py:orders"')
     if verdict == "broken":
         replace(project / "shop/tasks.py", "@task\ndef send_receipt", "@task(at_most_once=True)\ndef send_receipt")
         replace(project / "shop/tasks.py", "    send_mail(", "    time.sleep(3)\n    send_mail(")
