@@ -180,6 +180,33 @@ def test_ticket_shop_has_a_quiet_bad_day():
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
+OPEN_POOLS = """
+import gc, palm, psycopg_pool
+from palm.testing import Simulation
+
+class Pooled(palm.RegisteredServer):
+    def __init__(self):
+        self.pool = psycopg_pool.ConnectionPool(url, min_size=1, open=True)
+
+    def read(self, number: int) -> None:
+        with self.pool.connection() as connection:
+            connection.execute("SELECT 1")
+
+with Simulation() as sim:
+    url = sim.postgres()
+    sim.serve(Pooled)
+    sim.client().call("pooled.read", 1)
+    gc.collect()
+"""
+
+
+def test_pools_that_were_never_closed_print_nothing_at_exit(tmp_path):
+    require("postgres")
+    (script := tmp_path / "pools.py").write_text(OPEN_POOLS)
+    ended = subprocess.run([sys.executable, script], capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
 LIBRARY = """
 async def work(cleanups):
     try:

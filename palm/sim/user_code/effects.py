@@ -122,6 +122,7 @@ class Effect:
         site: The responsible part of a web application, which reports name instead of `source`.
         stored: A hash of the keys and values, if the operation does nothing but store values in Redis.
         reply: The last part of a service's reply, as it was sent.
+        is_hidden: Set by an observer, so that a scenario's `intercept` does not count the operation.
     """
 
     process: Process
@@ -141,6 +142,7 @@ class Effect:
     site: Site | None = None
     stored: int | None = None
     reply: bytes = b""
+    is_hidden: bool = False
 
 
 Observer = Callable[[Effect, Phase], Fault | None]

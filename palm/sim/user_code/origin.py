@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from palm.core.message import Header
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_library, is_user_file
 
 _IMPORTLIB = vars(sys.modules["_frozen_importlib"])
@@ -136,6 +137,8 @@ def _users_line() -> SourceLine | None:
     while frame is not None:
         if is_user_file(frame.f_code.co_filename):
             return SourceLine(frame.f_code.co_filename, frame.f_lineno)
+        if refusals.is_scenario and frame.f_globals.get("__name__") == "palm.sim.kernel":
+            break  # the script `palm` would count as the user's, and a run would differ from one in a worker process
         frame = frame.f_back
     return None
 

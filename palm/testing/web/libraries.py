@@ -123,20 +123,7 @@ class Libraries:
         environment.thread = caller.thread
         loop = SimEventLoop(host, environment)  # type: ignore[abstract]  # the other methods are set at import
         self.trace_tasks(loop)
-        host.at_end(loop.crash)
-
-        def wait_for(task: asyncio.Task[Any]) -> None:
-            wake = host.make_waker()
-            task.add_done_callback(lambda task: wake())
-            host.park()
-
-        task = loop.create_task(main)
-        wait_for(task)
-        for remaining in loop.unfinished_tasks():
-            remaining.cancel()
-            wait_for(remaining)
-        loop.finish()
-        return task.result()
+        return loop.run_main(main)
 
 
 class _WebClientWorld(SimWorld):

@@ -18,7 +18,7 @@ import pytest
 
 from palm import RegisteredServer
 from palm.sim.user_code import sandbox
-from palm.testing import simulate
+from palm.testing import Simulation, simulate
 from tests.sim.user_code.test_sandbox import run_simulated
 
 POOL = ThreadPoolExecutor(2)
@@ -189,3 +189,47 @@ def test_local_state_is_separate_wherever_it_is_kept() -> None:
 
     assert contextvars.Context().run(test) == [["db", "ann", "one", "none"], ["db", "ann", "two", "none"]]
     assert Library.handler.storage.opened == ["db", "ann"]
+
+
+def test_thread_can_run_its_own_event_loop() -> None:
+    async def main(events):
+        background = asyncio.create_task(asyncio.sleep(60))
+        background.add_done_callback(lambda task: events.append(task.cancelled()))
+        await asyncio.gather(asyncio.sleep(1), asyncio.to_thread(nap, 2))
+        nap(1)
+        raise KeyError(LOCAL.name)
+
+    def in_thread(events):
+        LOCAL.name = "own"
+        events.append(asyncio.run(asyncio.sleep(1, "first")))
+        asyncio.run(main(events))
+
+    def body():
+        events, began = [], time.monotonic()
+        error = POOL.submit(in_thread, events).exception()
+        return events, repr(error), round(time.monotonic() - began)
+
+    assert run_simulated(body) == (["first", True], "KeyError('own')", 4)
+
+
+def test_event_loop_of_a_thread_dies_with_its_process(capsys) -> None:
+    async def tick():
+        try:
+            while True:
+                print(await asyncio.sleep(10, "tick"))
+        finally:
+            print("cleaned up")
+
+    class Ticker(RegisteredServer):
+        def on_start(self):
+            threading.Thread(target=lambda: asyncio.run(tick()), daemon=True).start()
+
+        def echo(self, payload):
+            return payload
+
+    with Simulation() as sim:
+        sim.serve(Ticker)
+        sim.run(25)
+        sim.crash("ticker[0]")
+        sim.run(25)
+    assert capsys.readouterr().out == "tick\ntick\n"

@@ -13,7 +13,7 @@ import logging
 import sys
 from asyncio import events, tasks
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
@@ -26,6 +26,7 @@ from palm.sim.services import sockets
 from palm.sim.services.advice import INHERITED_KIND, client_kind
 from palm.sim.services.transport import open_transport, upgrade_to_tls
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.concurrency.callers import current_callers, inherit
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess, remove_from_weak_dictionaries, silence_finalizers
 from palm.sim.user_code.concurrency.stacks import greenlet
 from palm.sim.user_code.concurrency.threads import thread_identity
@@ -95,9 +96,21 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def unfinished_tasks(self) -> list[asyncio.Task[Any]]:
         return [task for task in self._tasks if not task.done()]
 
-    def finish(self) -> None:
-        """Close a loop whose tasks have all ended, as `asyncio.run` does."""
+    def run_main(self, main: Coroutine[Any, Any, Any]) -> Any:
+        """Block the calling thread until `main` ends, cancel the other tasks and close, as `asyncio.run` does."""
+        self._scheduler.at_end(self.crash)
+        task = self.create_task(main)
+        self._wait_for(task)
+        for remaining in self.unfinished_tasks():
+            remaining.cancel()
+            self._wait_for(remaining)
         self._closed = True
+        return task.result()
+
+    def _wait_for(self, task: asyncio.Task[Any]) -> None:
+        wake = self._scheduler.make_waker()
+        task.add_done_callback(lambda task: wake())
+        self._scheduler.park()
 
     def crash(self) -> None:
         """Stop the event loop of a crashed process permanently. The loop's coroutines stay suspended until the
@@ -183,6 +196,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         task: asyncio.Task[Any] = asyncio.Task(wrapped, loop=self, name=name, context=context, **options)
         if wrapped is not coro:
             self._wrapped[task] = coro
+        inherit(current_callers(), task)
         self._tasks[task] = None
         task.add_done_callback(self._forget)  # `python_internals` ignores only the loop's own methods
         return task

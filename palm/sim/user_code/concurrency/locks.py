@@ -96,7 +96,7 @@ class RLock:
         if not self._is_owned():
             if not self._lock.acquire(blocking, timeout):
                 return False
-            self._owner, self._count = getcurrent(), 0
+            self._owner, self._count = _current_owner(), 0
         self._count += 1
         return True
 
@@ -127,7 +127,7 @@ class RLock:
         return self._count if self._is_owned() else 0
 
     def _is_owned(self) -> bool:
-        return self._owner is getcurrent()
+        return self._owner is _current_owner()
 
     def _release_save(self) -> int:
         count, self._count, self._owner = self._count, 0, None
@@ -136,7 +136,14 @@ class RLock:
 
     def _acquire_restore(self, count: int) -> None:
         self._lock.acquire()
-        self._count, self._owner = count, getcurrent()
+        self._count, self._owner = count, _current_owner()
+
+
+def _current_owner() -> object:
+    try:
+        return getcurrent()
+    except RuntimeError:  # Python is exiting, and only finalizers still take locks
+        return threading.main_thread()
 
 
 SIMULATED: dict[type, type[Lock] | type[RLock]] = {type(threading.Lock()): Lock, type(threading.RLock()): RLock}

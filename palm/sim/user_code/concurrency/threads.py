@@ -19,6 +19,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from palm.errors import HarnessError
+from palm.sim.user_code.concurrency.callers import current_callers, inherit
 from palm.sim.user_code.concurrency.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess
 from palm.sim.user_code.concurrency.thread_locals import Local, share_locals
@@ -116,7 +117,9 @@ class _SimThread:
         self._running.release()
 
     def is_alive(self) -> bool:
-        return self._running.locked() and (self._process is None or self._process.alive)
+        if self._process is None:  # it never started, so a finalizer must not warn that it cannot be stopped
+            return self._running.locked() and current_environment() is not None
+        return self._running.locked() and self._process.alive
 
     def join(self, timeout: float | None = None) -> None:
         environment = current_environment()
@@ -264,13 +267,15 @@ class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-de
         self.process = current_process()
 
     def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        super().put((item, None if current_environment() is None else current_origin()))
+        origin = None if current_environment() is None else current_origin()
+        super().put((item, origin, current_callers()))
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        item, origin = super().get(block, timeout)
+        item, origin, callers = super().get(block, timeout)
         environment = current_environment()
         if origin is not None and environment is not None and environment.thread is not None:
             INHERITED.set(origin)
+            inherit(callers)
         return item
 
 

@@ -115,7 +115,6 @@ REFUSED: tuple[tuple[str, str, str], ...] = (
     ("signal", "pause", SIGNAL),
     ("signal", "sigwait", SIGNAL),
     ("signal", "raise_signal", SIGNAL),
-    ("asyncio", "run", LOOP),
     ("asyncio", "new_event_loop", LOOP),
     ("asyncio.events", "new_event_loop", LOOP),
     ("builtins", "input", INPUT),
