@@ -22,7 +22,7 @@ NAMESPACE = "palm"
 
 
 async def wait_for_tasks(testbed: RealTestbed, journal_url: str, limit_ns: int) -> bool:
-    """Return whether the run had to wait. The tasks that remain are added to the testbed's notes."""
+    """Return whether the run had to wait. Failed and unfinished tasks are added to the testbed's notes."""
     clock = testbed.clock
     limit_ns = min(limit_ns, clock.now + MAX_WAIT_NS)
     limit_s = time.time() + (limit_ns - clock.now) / NANOSECONDS
@@ -40,7 +40,7 @@ async def wait_for_tasks(testbed: RealTestbed, journal_url: str, limit_ns: int) 
             await sleep(POLL_INTERVAL_NS)
         if has_waited:
             await sleep(GRACE_PERIOD_NS)
-        testbed.notes += await asyncio.to_thread(wait.describe_unfinished, time.time())
+        testbed.notes += await asyncio.to_thread(wait.notes, time.time())
     return has_waited
 
 

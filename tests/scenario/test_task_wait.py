@@ -42,6 +42,9 @@ class Shop(palm.RegisteredServer):
     def slow_later(self, number):
         time.sleep(500 if time.monotonic() > self.began + 15 else 0)
 
+    def fail(self, number: int):
+        raise KeyError(number)
+
     def poll(self, seconds: int):
         time.sleep(seconds)
         raise palm.Snooze(0.01)
@@ -198,6 +201,18 @@ def test_real_run_waits_for_tasks_up_to_its_own_limit(journal, tmp_path, monkeyp
     assert finished(result) == ["slow"]
     reasons = "1 still running, 1 awaiting a retry that is due after the time limit"
     assert result.notes == (f"2 tasks were unfinished when the checks ran: {reasons}",)
+
+
+@pytest.mark.parametrize(("world", "journal"), [("sim", SQLITE), ("sim", POSTGRES), ("real", SQLITE)])
+def test_failed_tasks_are_noted_with_the_first_error(world, journal, tmp_path):
+    order = "self.enqueue('shop.fail', 8, after=[self.enqueue('shop.fail', 7)]); self.enqueue('shop.slow', 0)"
+    file = write(tmp_path, f"{order}; self.enqueue('shop.fail', 9, delay=99).cancel()", journal=journal)
+    with cheap_processes():
+        result = (
+            run_real(load(file), str(file), 1, command=COMMAND) if world == "real" else simulation.run(load(file), 1)
+        )
+    [note] = result.notes
+    assert note.startswith("2 tasks failed; the first error: ") and "KeyError: 7" in note
 
 
 def test_real_run_without_a_journal_says_that_no_task_has_run(tmp_path, monkeypatch):

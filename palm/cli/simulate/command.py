@@ -42,6 +42,11 @@ def add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--jobs", type=jobs_option, metavar="N", help="number of parallel processes (default: one per core)"
     )
+    parser.add_argument(
+        "--explore",
+        action="store_true",
+        help="repeat the run for each line of the servers that writes or sends something, with a kill just after it",
+    )
     parser.add_argument("--keep-going", action="store_true", help="continue after a run fails a check")
     parser.add_argument(
         "--score", action="store_true", help="report which of PALM's planted bugs the scenarios in a directory detect"
@@ -62,12 +67,14 @@ def add_arguments(parser: CommandParser) -> None:
         help="run in the simulator or on real processes (default: sim); a real run replaces the database's URL in "
         "`env`, but cannot redirect a URL in the code or in a .env file",
     )
-    parser.add_argument(
+    etcd = parser.add_argument(
         "--etcd",
         choices=["local", "containers"],
         default="local",
         help="how to run etcd for --world real (default: local; containers use $PALM_ETCD_IMAGE)",
     )
+    # This abbreviation would be ambiguous with --explore.
+    parser.add_argument("--e", dest="etcd", choices=etcd.choices, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     parser.add_argument("--compare", action="store_true", help="compare a simulated run with a real one (see --world)")
     parser.add_argument(
         "--scale", type=_scale, default=1.0, metavar="F", help="multiply a real run's message counts and times by F"
@@ -89,6 +96,8 @@ def run(args: argparse.Namespace) -> int:
     from palm.scenario.fake_compatibility import analyze_fakes
     from palm.scenario.scenario import load
 
+    if args.explore:
+        _check_explore_options(args)
     if args.scenario == ["-"]:
         from palm.cli.simulate.stdin import serve_requests
 
@@ -122,6 +131,11 @@ def run(args: argparse.Namespace) -> int:
             raise ScenarioError("--shrink cannot be combined with --guard or --html: use them on the shrunk file")
         if args.trace and (args.guard or args.html is not None):
             print_notice("simulate", "no trace is written, because --trace has no effect with --guard or --html")
+        if args.explore:
+            from palm.cli.simulate.explore import explore
+
+            jobs = args.jobs or cores()
+            return explore(scenarios, tasks, jobs=jobs, keep_going=args.keep_going, json_output=args.json)
         if args.guard:
             from palm.cli.simulate.guard import check_determinism
 
@@ -141,6 +155,19 @@ def run(args: argparse.Namespace) -> int:
         print_notice("simulate", f"{subject} failed: {error}")
         return EXIT_RUN_FAILED
     return worst_exit_code(codes)
+
+
+def _check_explore_options(args: argparse.Namespace) -> None:
+    if args.world == "real" or args.compare:
+        raise ScenarioError(
+            "--explore cannot be combined with --world real or --compare, because its kills are `intercept` steps, "
+            "which only the simulator can perform"
+        )
+    if args.score or args.scenario == ["-"]:
+        raise ScenarioError("--explore needs scenario files, so it cannot be combined with --score or '-'")
+    for option in ("guard", "html", "shrink", "trace"):
+        if getattr(args, option):
+            raise ScenarioError(f"--explore cannot be combined with --{option}: use that on a file that it has saved")
 
 
 def _score(args: argparse.Namespace) -> int:

@@ -50,7 +50,7 @@ def save_random_faults(path: str, result: Result) -> None:
 
     if result.random_faults and result.verdict is Verdict.BROKEN:
         file = write_random_faults(Path(path), result.seed, result.random_faults)
-        print_text(f"script  the generated faults were saved as a scenario in {_display_path(file)}")
+        print_text(f"script  the generated faults were saved as a scenario in {display_path(file)}")
 
 
 def shrink_failure(path: str, result: Result | RunFailed, *, jobs: int, seconds: int, json_output: bool) -> None:
@@ -117,9 +117,9 @@ def _show(finding: Finding) -> None:
         print_text(f"nearest passing run: {nearest.change}; the runs diverge after {nearest.common_events} events:")
         print_text(f"  failing run  {nearest.failing}")
         print_text(f"  passing run  {nearest.passing}")
-    print_text(f"file    {_display_path(finding.file)}")
-    print_text(f"replay  palm simulate {shlex.quote(_display_path(finding.file))}   (add --html run.html for a report)")
+    print_text(f"file    {display_path(finding.file)}")
+    print_text(f"replay  palm simulate {shlex.quote(display_path(finding.file))}   (add --html run.html for a report)")
 
 
-def _display_path(file: Path) -> str:
+def display_path(file: Path) -> str:
     return os.path.relpath(file) if file.is_relative_to(Path.cwd()) else str(file)

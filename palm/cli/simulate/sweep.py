@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Generator, Iterator, Sequence, TypeVar
 
 from palm.cli.output import print_text
 from palm.cli.simulate.shrink import save_random_faults, shrink_failure, shrink_simulator_error
@@ -17,6 +17,10 @@ from palm.sim.repeats import describe_repeats
 
 if TYPE_CHECKING:
     from rich.progress import Progress
+
+    from palm.lab.kill_search import KillOutcome
+
+Outcome = TypeVar("Outcome", bound="SweepOutcome | KillOutcome")
 
 SEVERITY = (0, 2, 1, 3)
 """The exit codes, from best to worst. A failed check is worse than an inconclusive run. An error in the simulator
@@ -43,7 +47,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
     warnings: dict[str, str] = {}
     notes: dict[str, list[str]] = {}
     runs = sweep(tasks, jobs)
-    for outcome in _with_progress(runs, len(tasks), count, quiet=json_output):
+    for outcome in with_progress(runs, len(tasks), count, quiet=json_output):
         count[outcome.exit_code] += 1
         if outcome.result is not None:
             simulated_s += outcome.result.simulated_s
@@ -84,9 +88,9 @@ def _json_of(outcome: SweepOutcome) -> dict[str, Any]:
     return {"scenario": outcome.task.path, "seed": outcome.task.seed, "verdict": "failed", "error": outcome.error}
 
 
-def _with_progress(
-    runs: Iterator[SweepOutcome], total: int, count: Counter[int], *, quiet: bool
-) -> Iterator[SweepOutcome]:
+def with_progress(
+    runs: Iterator[Outcome], total: int, count: Counter[int], *, quiet: bool
+) -> Generator[Outcome, None, None]:
     """Show a progress bar on a terminal, and otherwise print a progress line periodically."""
     if quiet:
         yield from runs

@@ -39,8 +39,10 @@ def folder_of(path: Path) -> Path:
     return path.absolute().parent / "found"
 
 
-def write_found(text: str, source: Path, seed: int, target: Target, explanation: str, trace_hash: str) -> Path:
-    """Save a minimized scenario, adjusting its relative paths to the new location, and return the new file's path."""
+def write_found(
+    text: str, source: Path, seed: int, target: Target, explanation: str, trace_hash: str, *, is_shrunk: bool = True
+) -> Path:
+    """Save a failing scenario, adjusting its relative paths to the new location, and return the new file's path."""
     folder = folder_of(source)
     names = _MODULE_REFERENCE.findall(text)
     if any(find_module(name, str(folder / source.name)) != find_module(name, str(source)) for name in names):
@@ -58,13 +60,13 @@ def write_found(text: str, source: Path, seed: int, target: Target, explanation:
             **({"of": quote(target.subject)} if target.subject else {}),
             "trace": quote(trace_hash),
         },
-        "name": quote(name if name.endswith("-shrunk") else f"{name}-shrunk"),
+        "name": quote(name if name.endswith("-shrunk") or not is_shrunk else f"{name}-shrunk"),
         "about": quote(f"Breaks {target}."),
         "runs": {"worlds": ["sim"], "seeds": {"pinned": [str(seed)]}},
         **rest,
     }
     header = [
-        f"Found and shrunk from {source.name}, seed {seed}: {target} is broken.",
+        f"Found {'and shrunk from' if is_shrunk else 'by exploring'} {source.name}, seed {seed}: {target} is broken.",
         explanation,
         f"Trace {trace_hash}.",
     ]

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from email.message import EmailMessage
 from functools import partial
+from pathlib import Path
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
 from palm.scenario import fakes
@@ -22,7 +23,7 @@ from palm.scenario.primitives import ActionResult, count_from_now
 from palm.scenario.run.postgres import start_postgres
 from palm.scenario.service_addresses import fill_placeholders
 from palm.scenario.user_code import fake_of
-from palm.sim.cluster import Cluster
+from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.portal import SimWorld
 from palm.sim.rules import SERVICE_PREFIX, Ends
 from palm.sim.services.service import find_service
@@ -40,17 +41,17 @@ class _Owner:
 
 
 @contextmanager
-def environment(variables: Mapping[str, str]) -> Iterator[None]:
+def environment(variables: Mapping[str, str]) -> Iterator[Path | None]:
     """Set environment variables for the duration of one scenario run. The placeholder `{folder}` in a value is replaced
-    by the path of a new temporary directory. The time zone is UTC unless the scenario sets `TZ`.
+    by the path of a new temporary directory, which is yielded. The time zone is UTC unless the scenario sets `TZ`.
     """
     variables = {"TZ": "UTC", **variables}
     owner = _Owner()
-    folder = create_run_folder(owner) if any("{folder}" in value for value in variables.values()) else ""
+    folder = create_run_folder(owner) if any("{folder}" in value for value in variables.values()) else None
     before = {name: os.environ.get(name) for name in variables}
     os.environ.update({name: value.replace("{folder}", str(folder)) for name, value in variables.items()})
     try:
-        yield
+        yield folder
     finally:
         set_environment_variables(before)
         time.tzset()
@@ -115,6 +116,17 @@ def resolve_services(link: Ends, cluster: Cluster) -> Ends:
     return Ends(resolve(link.src), resolve(link.dst), link.both)
 
 
+def instance_of(effect: Effect, cluster: Cluster) -> SimInstance | None:
+    """Return the server instance that performs an effect, or None if a client does."""
+    name = effect.process.name.partition("/")[0]  # a child process is named after its instance
+    return next((instance for instance in cluster.all_instances if instance.name == name), None)
+
+
+def has_text(description: str, text: str) -> bool:
+    """Whether an effect's description matches the key `effect` of an `intercept`."""
+    return text.casefold() in description.casefold()
+
+
 class Interceptor:
     """Implements a scenario's `intercept` action. This class watches the I/O operations of user code, and injects a
     fault into the operation that the action selects.
@@ -133,17 +145,15 @@ class Interceptor:
 
     def __call__(self, effect: Effect, phase: Phase) -> Fault | None:
         action, cluster = self._action, self._cluster
-        name = effect.process.name.partition("/")[0]  # a child process is named after its instance
-        instance = next(
-            (instance for group in cluster.instances.values() for instance in group if instance.name == name), None
-        )
+        name = effect.process.name.partition("/")[0]
+        instance = instance_of(effect, cluster)
         if instance is not None and instance.host is not None and action.server in (None, instance.server):
             host = instance.host
         elif name in self._clients and action.server in (None, name) and (action.server or effect.kind == "journal"):
             host = self._clients[name].program
         else:
             return None
-        if phase != action.phase or action.effect.casefold() not in effect.description.casefold():
+        if effect.is_hidden or phase != action.phase or not has_text(effect.description, action.effect):
             return None
         if action.fault in REQUEST_FAULTS and effect.kind not in REQUEST_KINDS:
             return None

@@ -1,4 +1,4 @@
-"""Decides how much longer a run waits for background tasks, and describes the tasks that are unfinished at its end.
+"""Decides how much longer a run waits for background tasks, and describes the failed and unfinished ones at its end.
 
 A retry may be due long after the last fault, and checks that run before it would judge half of the work. The world
 provides the journal's rows, and lets the time pass.
@@ -12,11 +12,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.ports.journal import Row
 from palm.scenario.primitives import Instance
 from palm.sim.kernel import NANOSECONDS
-from palm.tasks.records import Lane
+from palm.tasks.records import Lane, decode_error
 from palm.tasks.states import IS_FINISHED, IS_SNOOZED
 
 POLL_INTERVAL_NS = NANOSECONDS // 2
@@ -73,6 +74,10 @@ _TASKS = (
     "SELECT number, namespace, server, queue, resume_stage, name, state, due_at, not_before, started_at, failed_tries, "
     f"{IS_SNOOZED} AS is_snoozed, {_IS_FIRING} AS is_firing FROM palm_tasks WHERE NOT {IS_FINISHED}"
 )
+_FIRST_FAILED = (
+    "SELECT COUNT(*) OVER () AS total, error FROM palm_tasks WHERE state = 'failed' "
+    "ORDER BY finished_at, number LIMIT 1"
+)
 _UNSETTLED = "SELECT 1 FROM palm_tasks WHERE needs_check = 1 OR (is_watched = 1 AND finished_at IS NOT NULL) LIMIT 1"
 
 
@@ -104,16 +109,27 @@ class TaskWait:
                     return False
                 self._begin_round(statuses)
             self._newest = max(active)
-        except PalmError:  # `describe_unfinished` reports it
+        except PalmError:  # `notes` reports it
             return False
         return True
 
-    def describe_unfinished(self, now_s: float) -> list[str]:
-        """Return the note that counts the unfinished tasks by their reason, or no note if there are none."""
+    def notes(self, now_s: float) -> list[str]:
+        """Return a note on the failed tasks and one on the unfinished tasks, if there are any."""
         try:
-            counts = Counter(self._statuses(now_s).values())
+            return [*self._describe_failed(), *self._describe_unfinished(now_s)]
         except PalmError as error:
             return [f"tasks may be unfinished, because the journal could not be read at the end: {error}"]
+
+    def _describe_failed(self) -> list[str]:
+        rows = self._query(_FIRST_FAILED)
+        if not rows:
+            return []
+        [(count, error)] = rows
+        tasks = "1 task failed" if count == 1 else f"{count} tasks failed; the first error"
+        return [f"{tasks}: {one_line(str(decode_error(error)))}"]
+
+    def _describe_unfinished(self, now_s: float) -> list[str]:
+        counts = Counter(self._statuses(now_s).values())
         if not counts:
             return []
         tasks = "1 task was" if counts.total() == 1 else f"{counts.total()} tasks were"
