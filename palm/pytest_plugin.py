@@ -17,7 +17,7 @@ import re
 import shlex
 import sys
 import time
-from contextlib import AbstractContextManager, nullcontext, redirect_stderr, redirect_stdout
+from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stderr, redirect_stdout
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -218,15 +218,18 @@ def pytest_collection_finish(session: pytest.Session) -> None:
             session.config.pluginmanager.register(pytest_web)
         from palm.testing import notes
 
-        notes.print_uncaptured = partial(_print_uncaptured, session.config)
+        notes.uncaptured = partial(_uncaptured, session.config)
 
 
-def _print_uncaptured(config: pytest.Config, text: str) -> None:
+@contextmanager
+def _uncaptured(config: pytest.Config) -> Iterator[bool]:
     capture = config.pluginmanager.getplugin("capturemanager")
-    if capture is not None and capture.is_globally_capturing():
-        # Resuming the capture would otherwise undo the test's own redirections.
-        with redirect_stdout(sys.stdout), redirect_stderr(sys.stderr), capture.global_and_fixture_disabled():
-            print(text, file=sys.stderr, flush=True)  # noqa: T201  # pytest shows its own reports only later
+    if capture is None or not capture.is_globally_capturing():
+        yield False
+        return
+    # Resuming the capture would otherwise undo the test's own redirections.
+    with redirect_stdout(sys.stdout), redirect_stderr(sys.stderr), capture.global_and_fixture_disabled():
+        yield True
 
 
 @_hook_if_supported(wrapper=True)

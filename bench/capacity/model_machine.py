@@ -1,4 +1,4 @@
-"""The CPU time of a `ModelMachine`: 100 examples of a correct counter, and shrinking the failures of four servers.
+"""The CPU time of a `ModelMachine`: the default test of a correct counter, and shrinking six servers' failures.
 
 The bugs are a race in that counter, and those in examples/testing/models that need no PostgreSQL. Each round
 uses another seed. Shrinking is timed from the first failure, and its result is counted in generated calls and faults.
@@ -17,13 +17,12 @@ from unittest.mock import patch
 
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import run_state_machine_as_test
 
 import palm
 from bench.harness.figures import Figure, without_target
 from palm.testing import ModelMachine
 
-PASSING_TARGET_S, SHRINKING_TARGET_S = 15, 30
+PASSING_TARGET_S, SHRINKING_TARGET_S = 15, 5
 _FAULT_RULES = {"crash", "restart", "freeze", "cut", "cut_service"}
 
 
@@ -66,9 +65,10 @@ class RacyCounterUnderFaults(CounterUnderFaults):
 
 def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
     passing = [_time_passing(number, examples=2 if smoke else 100) for number in range(rounds)]
-    yield _with_target("model_machine", "CPU s for 100 examples", passing, PASSING_TARGET_S)
+    yield _with_target("model_machine", "CPU s for a pass", passing, PASSING_TARGET_S)
     examples = import_module("examples.testing.models.test_models")
     machines = [RacyCounterUnderFaults, examples.LogUnderFaults, examples.IdsUnderFaults, examples.ShelfUnderFaults]
+    machines += [examples.OrdersUnderFaults, examples.QueueUnderFaults]
     tries = [
         _shrink(machine, number, smoke) for number in range(rounds) for machine in machines[: 1 if smoke else None]
     ]
@@ -85,10 +85,11 @@ def _with_target(name: str, unit: str, rounds: list[float], target_s: float) -> 
 
 def _run(machine: type[ModelMachine], number: int, **options: Any) -> None:
     seeded: Any = seed(number)(type(machine.__name__, (machine,), {"__module__": machine.__module__}))
-    chosen = settings(seeded.TestCase.settings, database=None, suppress_health_check=list(HealthCheck), **options)
+    test = seeded.TestCase()
+    test.settings = settings(test.settings, database=None, suppress_health_check=list(HealthCheck), **options)
     logging.disable(logging.ERROR)  # the functions that faults have failed
     try:
-        run_state_machine_as_test(seeded, settings=chosen)
+        test.runTest()
     finally:
         logging.disable(logging.NOTSET)
 
@@ -111,7 +112,7 @@ def _shrink(machine: type[ModelMachine], number: int, smoke: bool) -> tuple[floa
 
 
 def _size_of(notes: list[str]) -> tuple[int, int]:
-    """Count the calls and faults in the steps that Hypothesis has printed, by running them on a recorder."""
+    """Count the calls and faults in the steps of a failure, by running them on a recorder."""
     recorder = _Recorder()
     for step in notes:
         if step.startswith("state."):
@@ -126,4 +127,4 @@ class _Recorder:
         self.steps: list[tuple[str, dict[str, Any]]] = []
 
     def __getattr__(self, name: str) -> Any:
-        return lambda **arguments: self.steps.append((name, arguments))
+        return lambda *_, **arguments: self.steps.append((name, arguments))

@@ -108,7 +108,7 @@ ROWS = {
     "many_workers_time": Row("many_workers", "Time of a job on 200 real workers"),
     "many_workers_cpu": Row("many_workers", "CPU time to distribute each of its messages"),
     "model_machine": Row("model_machine", "A `ModelMachine` on a correct counter"),
-    "model_shrinking": Row("model_machine", "Its failures on four servers with a bug"),
+    "model_shrinking": Row("model_machine", "Its failures on six servers with a bug"),
 }
 
 HEADLINES = {

@@ -6,7 +6,7 @@ This module does not send messages or decide when faults occur; tests and scenar
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Callable, Mapping, Protocol, Sequence
 
@@ -28,6 +28,7 @@ from palm.runtime.user_code.declarations.functions import (
     functions_of,
     hooks_of,
 )
+from palm.runtime.user_code.declarations.options import options_of, set_options
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.sim.draws import ZERO, Distribution, DrawKey
@@ -212,6 +213,8 @@ class Cluster:
         """A decorator that is applied to each of the user's server functions, so that tests can observe their calls.
         The decorator receives the name of the server instance and the function to wrap.
         """
+        self.at_most_once: dict[str, set[str]] = {}
+        """The functions to serve with `at_most_once`, whatever their own options, by the name of their server."""
         self.on_instance: Callable[[ServerInstance, ProcessContext, Tracing], None] = lambda *_: None
         """Called for each new instance, before it starts."""
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
@@ -342,10 +345,14 @@ class Cluster:
         on_commit = partial(self._record, EntryKind.COMMITTING, instance, peer)
         self._by_label[host.label] = instance
         hooks = hooks_of(server)
+        served = {name: self.wrap(instance.name, function) for name, function in functions.items()}
+        for name in self.at_most_once.get(spec.name, set()).intersection(served):
+            once = replace(options_of(served[name]), at_most_once=True, retries=0, bisect=False, prefetch_ns=0)
+            set_options(served[name], once)
         serving = instance.serving = ServerInstance(
             host,
             spec.name,
-            {name: self.wrap(instance.name, function) for name, function in functions.items()},
+            served,
             InstanceSettings(
                 cluster=self.namespace,
                 lease_ttl_s=self._ttl_s,

@@ -20,7 +20,7 @@ from palm.testing.weak_tests import WeakTestWarning
 from palm.testing.web.server import WebServer
 
 if TYPE_CHECKING:
-    from palm.testing.machine import LostAnswer, ModelMachine, PalmMachine
+    from palm.testing.machine import LostAnswer, ModelMachine, PalmMachine, result_of
     from palm.testing.strategies import fault_scripts, payloads, topologies
 
 __all__ = [
@@ -48,6 +48,7 @@ __all__ = [
     "nothing_is_open",
     "payloads",
     "reproduce",
+    "result_of",
     "simulate",
     "topologies",
 ]
@@ -56,6 +57,7 @@ _HYPOTHESIS_EXPORTS = {
     "LostAnswer": "machine",
     "ModelMachine": "machine",
     "PalmMachine": "machine",
+    "result_of": "machine",
     "fault_scripts": "strategies",
     "payloads": "strategies",
     "topologies": "strategies",

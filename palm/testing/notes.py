@@ -7,7 +7,10 @@ and its pytest plugin attaches them to the test's report, which also reaches the
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import NamedTuple
 
 
@@ -22,8 +25,8 @@ _pending: dict[str, str] = {}
 """The first example of each text. `explore` repeats a test, and with it the test's notes."""
 _updated: dict[Hashable, str] = {}
 
-print_uncaptured: Callable[[str], None] | None = None
-"""Prints past pytest's capture. PALM's plugin sets it."""
+uncaptured: Callable[[], AbstractContextManager[bool]] = partial(nullcontext[bool], False)
+"""Suspends pytest's capture of the output, and yields whether there was any. PALM's plugin sets it."""
 
 
 def add_note(text: str, example: str = "") -> None:
@@ -43,8 +46,9 @@ def update_note(key: Hashable, text: str) -> None:
 def print_now(text: str) -> None:
     """Print a text that cannot wait for the end of the test."""
     print(text, flush=True)  # noqa: T201  # pytest may not be running
-    if print_uncaptured is not None:
-        print_uncaptured(text)
+    with uncaptured() as was_captured:
+        if was_captured:
+            print(text, file=sys.stderr, flush=True)  # noqa: T201  # pytest shows its own reports only later
 
 
 def take_notes() -> list[str]:

@@ -29,6 +29,8 @@ def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, 
     lines += [f"replay: {command}", f"trace {recording.trace_hash}"]
     if recording.timeline.steps:
         lines.append(write_page(explanation, item, name, error, command))
+    if recording.timeline.has_model:  # a scenario would make the calls one after another, and so show a correct run
+        return lines
     plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.testing.plugin"]
     first_line = error.partition("\n")[0]
     about = f"The steps of {item.nodeid} before it failed: {first_line:.200}"

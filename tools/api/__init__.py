@@ -74,7 +74,8 @@ TOPICS = {
     "property-tests": Topic(
         "Hypothesis and invariant API",
         "property-tests",
-        "ModelMachine LostAnswer PalmMachine payloads topologies fault_scripts inject_faults befall Crash Cut "
+        "ModelMachine result_of LostAnswer PalmMachine "
+        "payloads topologies fault_scripts inject_faults befall Crash Cut "
         "Freeze RegistryDown ledger_is_exact nothing_is_open linearizable Operation check_reduction",
         module="palm.testing",
     ),

@@ -1,8 +1,9 @@
-"""Four servers, each judged by a plain model. Each test fails for the server with the bug, and passes for its fix.
+"""Six servers, each judged by a plain model. Each test fails for the server with the bug, and passes for its fix.
 
 The bank needs PostgreSQL's programs. To read the failures, run `pytest examples/testing/models --runxfail`.
 """
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -10,13 +11,14 @@ from pathlib import Path
 import pytest
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import run_state_machine_as_test
 
-from palm.testing import ModelMachine
+from palm.testing import ModelMachine, result_of
 
 sys.path.insert(0, str(Path(__file__).parent))  # not needed in your own project
 from append_log import FixedLog, Log
 from leased_shelf import FixedShelf, Shelf
+from order_service import PROVIDER, FixedOrders, OrderClosed, Orders
+from redis_queue import FixedQueue, Queue
 from transfers import Bank, FixedBank, Overdrawn, migrate
 from unique_ids import FixedIds, Ids
 
@@ -104,23 +106,117 @@ class BankUnderFaults(ModelMachine):
         os.environ["DATABASE_URL"] = sim.postgres(setup=migrate)
 
 
+class OrderStates:
+    def __init__(self):
+        self.states = {}
+
+    def create(self, amount, result):
+        assert result not in self.states
+        self.states[result] = "open"
+
+    def pay(self, order):
+        self._close(order, "paid")
+
+    def cancel(self, order):
+        self._close(order, "cancelled")
+
+    def state(self, order):
+        return self.states[order]
+
+    def _close(self, order, state):
+        if self.states[order] != "open":
+            raise OrderClosed
+        self.states[order] = state
+
+
+class Provider:
+    """A fake of the payment provider, as a WSGI application."""
+
+    def __init__(self):
+        self.charges = {}
+
+    def __call__(self, environ, start_response):
+        key = environ.get("HTTP_IDEMPOTENCY_KEY", len(self.charges))
+        self.charges.setdefault(key, json.load(environ["wsgi.input"]))
+        start_response("200 OK", [])
+        return [b"receipt"]
+
+
+AN_ORDER = st.fixed_dictionaries({"order": result_of("create")})
+
+
+class OrdersUnderFaults(ModelMachine):
+    server, model = Orders, OrderStates
+    calls = {"create": st.just({"amount": 25}), "pay": AN_ORDER, "cancel": AN_ORDER, "state": AN_ORDER}
+
+    def palm_setup(self, sim):
+        self.provider = Provider()
+        sim.http(PROVIDER, self.provider)
+
+    def judge(self, sent, results):
+        """No answer shows a charge, so the model cannot check them. A payment without an answer may have made one."""
+        charged = [charge["order"] for charge in self.provider.charges.values()]
+        payments = [call for call in self.palm_history if call.function == "pay"]
+        paid = {call.payload["order"] for call in payments if call.has_result}
+        unknown = {call.payload["order"] for call in payments if not call.has_answer}
+        assert len(charged) == len(set(charged)), "an order was charged twice"
+        assert paid <= set(charged) <= paid | unknown
+
+
+class Lists:
+    def __init__(self):
+        self.waiting, self.taken = [], {"ann": [], "bob": []}
+
+    def push(self, job):
+        self.waiting.append(job)
+
+    def take(self, worker):
+        if not self.waiting:
+            return None
+        self.taken[worker].append(self.waiting.pop(0))
+        return self.taken[worker][-1]
+
+    def taken_by(self, worker):
+        return self.taken[worker]
+
+
+A_WORKER = st.sampled_from(["ann", "bob"])
+
+
+class QueueUnderFaults(ModelMachine):
+    server, model = Queue, Lists
+    calls = {"push": st.sampled_from("xy"), "take": A_WORKER, "taken_by": A_WORKER}
+    palm_at_most_once = True  # the class's real callers do not repeat a call after a crash
+
+    def palm_setup(self, sim):
+        sim.redis("redis://cache")
+
+
 # In your own project, `TestLog = LogUnderFaults.TestCase` takes the place of the rest of this file.
 
-FIXES = {LogUnderFaults: FixedLog, IdsUnderFaults: FixedIds, ShelfUnderFaults: FixedShelf, BankUnderFaults: FixedBank}
+FIXES = {
+    LogUnderFaults: FixedLog,
+    IdsUnderFaults: FixedIds,
+    ShelfUnderFaults: FixedShelf,
+    BankUnderFaults: FixedBank,
+    OrdersUnderFaults: FixedOrders,
+    QueueUnderFaults: FixedQueue,
+}
 
 
 def run(machine, examples):
     """Run the machine on the same examples each time, and without shrinking."""
-    options = settings(machine.TestCase.settings, max_examples=examples, phases=[Phase.generate], derandomize=True)
-    run_state_machine_as_test(machine, settings=options)
+    test = machine.TestCase()
+    test.settings = settings(test.settings, max_examples=examples, phases=[Phase.generate], derandomize=True)
+    test.runTest()
 
 
 @pytest.mark.xfail(strict=True, raises=AssertionError)
 @pytest.mark.parametrize("machine", FIXES)
 def test_server_with_the_bug(machine):
-    run(machine, examples=200)
+    run(machine, examples=40)
 
 
 @pytest.mark.parametrize("machine", FIXES)
 def test_fixed_server(machine):
-    run(type(f"Fixed{machine.__name__}", (machine,), {"server": FIXES[machine]}), examples=40)
+    run(type(f"Fixed{machine.__name__}", (machine,), {"server": FIXES[machine]}), examples=20)

@@ -86,7 +86,7 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
     for found in (
         _mixed_versions(timeline.steps),
         _changed_results(faulted, reference_calls),
-        _disagreements(timeline.executions),
+        _disagreements([] if timeline.has_model else timeline.executions),
         _regrouped(timeline.executions),
         _failures(executions),
     ):

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from types import ModuleType
 
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
+from palm.sim.user_code.patching.imports import Imports
 from palm.sim.user_code.patching.references import related_modules
 from palm.sim.user_code.processes.process_globals import ProcessGlobals, Sharing
+from palm.sim.user_code.processes.separated_packages import SeparatedPackages
 from palm.sim.user_code.unsupported.real_io import watch_open_sqlite
 from palm.sim.user_code.user_files import short_name
 from palm.testing.isolation.module_source import imports, is_test_module, source_of
@@ -28,6 +30,7 @@ class ModuleState:
 
     `test_classes` count as test code, whatever their names. Their own attributes are shared, and never reset.
     `test_code` has the test's function and fixtures. Naming one of the `opaque_classes` shares nothing that it uses.
+    The installed `packages` are separated and reset too.
     """
 
     def __init__(
@@ -37,6 +40,7 @@ class ModuleState:
         test_code: Sequence[object] = (),
         *,
         opaque_classes: Sequence[type] = (),
+        packages: Collection[str] = (),
     ) -> None:
         self.serves_web = calls_serve_web([*test_code, *test_classes])
         self._test_classes = test_classes
@@ -48,10 +52,15 @@ class ModuleState:
             tests, test_classes, self.serves_web, shares_models=shares_models, opaque_classes=opaque_classes
         )
         self._watched: set[str] = set()
-        self.globals = ProcessGlobals(self._sharing, serves_web=self.serves_web, shares_models=shares_models)
+        self._packages = SeparatedPackages(packages) if packages else None
+        self.globals = ProcessGlobals(
+            self._sharing, serves_web=self.serves_web, shares_models=shares_models, packages=self._packages
+        )
         self._changes = SharedChanges(self.globals) if self.serves_web else None
         separate_thread_locals()
         watch_open_sqlite()
+        if self._packages is not None:
+            self.globals.watch(self._packages.modules())
         # Frameworks import modules by name, such as Django's views, so no import statement need lead to them.
         loaded = [module for module in related_modules(()) if not is_test_module(module)] if self.serves_web else []
         self.watch(*filter(None, [test_module]), *loaded)
@@ -103,10 +112,31 @@ class ModuleState:
         """Separate the processes' state during the `with` block, and reset it afterwards."""
         sandbox.use_globals(self.globals)
         try:
-            yield
+            with self._watching_packages():
+                yield
         finally:
             self.globals.reset()
             sandbox.use_globals(ProcessGlobals())
+
+    @contextmanager
+    def _watching_packages(self) -> Iterator[None]:
+        """A package may import a module only when it is first used, such as one of its backends."""
+        if self._packages is None:
+            yield
+            return
+        self.globals.watch(self._packages.modules())
+        finder = Imports(self._packages, self._import)
+        sys.meta_path.insert(0, finder)
+        try:
+            yield
+        finally:
+            sys.meta_path.remove(finder)
+
+    def _import(self, name: str, load: Callable[[], None]) -> None:
+        if name in sys.modules:
+            self.globals.import_for_all(sys.modules[name], load)
+        else:  # the module is only being created
+            load()
 
     def _sharing(self, holder: ModuleType | type) -> Sharing:
         if holder in self._test_classes:

@@ -10,14 +10,21 @@ from palm.client.aclient import AsyncClient
 from palm.core.client.affinity import SELF_ROUTING_KINDS, first_choice
 from palm.errors import ApplicationError, PalmError
 from palm.runtime.user_code.declarations.signatures import Hint
+from palm.testing.machine.definition import Definition
+from palm.testing.machine.earlier_results import NoResult, references, resolve
 from palm.testing.machine.history import Call
 from palm.testing.machine.step_faults import StepFault, StepInjector
 from palm.testing.simulate import Simulation
 
 
 class Callers:
-    def __init__(self, sim: Simulation, server: str, kind: str, injector: StepInjector, timeout_s: float) -> None:
+    def __init__(
+        self, sim: Simulation, server: str, kind: str, injector: StepInjector, timeout_s: float, definition: Definition
+    ) -> None:
         self.history: list[Call] = []
+        self.left_out: dict[str, NoResult] = {}
+        """Why the calls that lacked an earlier result were not made, by their function."""
+        self._definition = definition
         self._sim = sim
         self._server = server
         self._chooses_instances = kind not in SELF_ROUTING_KINDS
@@ -39,6 +46,18 @@ class Callers:
                 self._latest[call.client] = asyncio.create_task(self._make(call, fault, headers, earlier))
 
         self._sim.complete(create_tasks())
+
+    def fill_in_results(self, call: Call) -> bool:
+        """Replace the placeholders of `result_of` in a call's payload, or return False if a result is missing."""
+        if not references(call.payload):
+            return True
+        try:
+            resolve(call, self.history)
+        except NoResult as reason:
+            self.left_out[call.function.name] = reason.with_traceback(None)
+            return False
+        self._definition.check_payload(call)
+        return True
 
     @property
     def is_idle(self) -> bool:
@@ -62,11 +81,14 @@ class Callers:
     ) -> None:
         if earlier is not None:
             await earlier
+        if not self.fill_in_results(call):
+            return
         kernel = self._sim.cluster.world.kernel
         call.called, call.called_ns = next(self._positions), kernel.now
         self.history.append(call)
         trace = call.called.to_bytes(16)  # tells the injector which runs belong to this call
         call.runs = self._injector.runs[trace, f"{self._server}.{call.function.name}"]
+        call.moments = self._injector.moments[trace]
         if fault is not None:
             self._injector.arm(fault, trace)
         route, returns = call.function.route(self._server), call.function.returns

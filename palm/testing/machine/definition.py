@@ -8,11 +8,12 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
-from palm.errors import BadRequest, did_you_mean
+from palm.errors import BadRequest, HandlerFailed, did_you_mean
 from palm.messaging.remote import RemoteMethod, inspect_method
 from palm.payloads.codecs import encode_value, form_of_value
 from palm.runtime.user_code.declarations.signatures import default_name
-from palm.sim.timeline.functions import full_name_of
+from palm.sim.timeline.functions import error_classes_of, full_name_of
+from palm.testing.machine.earlier_results import references
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.model import check_model
 
@@ -49,7 +50,18 @@ class Definition:
 
     def call(self, client: int, name: str, payload: object) -> Call:
         """Return a call that has not been made yet. Raises `BadRequest` if the server would refuse its payload."""
-        call = Call(client, self._functions[name], payload, instance=client)
+        call = self.unchecked_call(client, name, payload)
+        if sources := [reference.function for reference in references(payload)]:
+            self._read_names(f"calls[{name!r}]", sources, self._functions)
+        else:
+            self.check_payload(call)
+        return call
+
+    def unchecked_call(self, client: int, name: str, payload: object) -> Call:
+        return Call(client, self._functions[name], payload, instance=client, generated=payload)
+
+    def check_payload(self, call: Call) -> None:
+        name, payload = call.function.name, call.payload
         try:
             if call.is_rpc and not isinstance(payload, Mapping):
                 raise TypeError("an rpc function needs a dict of arguments, as from st.fixed_dictionaries")
@@ -59,7 +71,21 @@ class Definition:
             call.function.check_payload(encoded, form_of_value(payload, encoded))
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{self._name}.calls[{name!r}] generated {describe(payload)}, but {error}") from error
-        return call
+
+    def allows_error(self, call: Call) -> bool:
+        """Whether `may_raise` allows the exception of a call that has failed."""
+        assert call.error is not None, "the call has failed"
+        classes = set(error_classes_of(call.error))
+        if isinstance(call.error, HandlerFailed):
+            kind = call.error.kind
+            if call.runs and call.runs[-1].error_types[:1] == (kind,):
+                classes.update(call.runs[-1].error_classes)
+            elif kind == "TimeoutError":  # the function has not raised it, but has overrun its `timeout`
+                classes.update(error_classes_of(TimeoutError()))
+            elif kind in self.may_raise_subclasses:  # the timeline lacks the run, so only a name is known
+                return True
+        short_names = {name.rpartition(".")[2] for name in classes}
+        return not self.may_raise.isdisjoint(classes | short_names)
 
     def check_services(self, services: Collection[str]) -> None:
         if not services:

@@ -2,17 +2,37 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from palm.core.application_errors import label_of
 from palm.errors import ApplicationError, HandlerFailed, PalmError
 from palm.messaging.remote import RemoteMethod
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.options import options_of
-from palm.sim.timeline.model import Execution
+from palm.sim.timeline.model import Execution, Step
+from palm.sim.user_code.effects import Phase
+from palm.testing.machine.snapshots import LostAnswer
 
 MAX_SHOWN_CHARACTERS = 120
+
+
+class PastCall(NamedTuple):
+    """An item of `ModelMachine.palm_history`. `answer` is the result, an `ApplicationError` or a `LostAnswer`."""
+
+    function: str
+    payload: Any
+    answer: Any
+
+    @property
+    def has_answer(self) -> bool:
+        return not isinstance(self.answer, LostAnswer)
+
+    @property
+    def has_result(self) -> bool:
+        return self.has_answer and not isinstance(self.answer, ApplicationError)
 
 
 @dataclass(eq=False)
@@ -24,9 +44,12 @@ class Call:
         returned: The position of its answer, or None if it has none.
         answer: The decoded result, or an `ApplicationError`.
         error: The exception that the client got instead of an answer.
-        runs: The executions of the function for this call.
+        runs: The executions of the function for this call, without any that was killed before it began.
         is_closing: Whether the call was made at the end, on the healed cluster.
         instance: The index of the instance that the call prefers.
+        moments: The opportunities for a fault in its runs, in the order in which a `StepFault` counts them.
+        generated: The payload with the placeholders of `result_of`.
+        sources: For each of those placeholders, the call whose result has replaced it.
     """
 
     client: int
@@ -41,6 +64,26 @@ class Call:
     runs: list[Execution] = field(default_factory=list)
     is_closing: bool = False
     instance: int = 0
+    moments: list[tuple[Step, Phase]] = field(default_factory=list)
+    generated: Any = None
+    sources: list[Call] = field(default_factory=list)
+
+    @property
+    def has_result(self) -> bool:
+        return self.returned is not None and not isinstance(self.answer, ApplicationError)
+
+    @property
+    def arguments(self) -> dict[Any, Any]:
+        """The parts of the payload. Those of an `rpc` function are in the order of its signature."""
+        given = arguments_of(self.payload)
+        parameters = lazy_signature(self.function.signature.receiver).parameters if self.is_rpc else ()
+        return {name: given[name] for name in parameters if name in given} | given
+
+    @property
+    def attempts(self) -> set[Execution]:
+        """The runs, and those that were killed before they began."""
+        executions = [step.execution for step, _ in self.moments if step.execution is not None]
+        return {run for run in executions if run.function == executions[0].function}
 
     @property
     def is_rpc(self) -> bool:
@@ -59,14 +102,36 @@ class Call:
         """Return a call of unknown outcome for each run of the function beyond the first."""
         return [replace(self, returned=None, answer=None) for _ in self.runs[1:]]
 
+    def as_past_call(self) -> PastCall:
+        answer = LostAnswer(self.function.name) if self.returned is None else self.answer
+        return PastCall(self.function.name, self.payload, answer)
+
     def __str__(self) -> str:
         if not self.is_rpc:
             return f"{self.function.name}({describe(self.payload)})"
-        arguments = ", ".join(f"{name}={describe(value)}" for name, value in self.payload.items())
+        arguments = ", ".join(f"{name}={describe(value)}" for name, value in self.arguments.items())
         return f"{self.function.name}({arguments})"
+
+
+def arguments_of(payload: Any) -> dict[Any, Any]:
+    """Return the items of a dict, or the fields of a dataclass or pydantic model. Other payloads get the key None."""
+    if isinstance(payload, Mapping):
+        return dict(payload)
+    if is_dataclass(payload):
+        return {one.name: getattr(payload, one.name, None) for one in fields(payload) if one.repr}
+    return dict(vars(payload)) if hasattr(type(payload), "model_fields") else {None: payload}
+
+
+def key_of(payload: object) -> str:
+    """Return a text that is equal for equal payloads. Hypothesis shuffles the keys of `fixed_dictionaries`."""
+    return repr(dict(sorted(payload.items(), key=repr)) if isinstance(payload, Mapping) else payload)
+
+
+def as_line(value: object) -> str:
+    return label_of(value) if isinstance(value, ApplicationError | PalmError) else repr(value).replace("\n", " ")
 
 
 def describe(value: object) -> str:
     """Return a payload or an answer as one short line."""
-    text = label_of(value) if isinstance(value, ApplicationError | PalmError) else repr(value).replace("\n", " ")
+    text = as_line(value)
     return text if len(text) <= MAX_SHOWN_CHARACTERS else f"{text[: MAX_SHOWN_CHARACTERS - 3]}..."

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ from palm.errors import ApplicationError, BadRequest, did_you_mean
 from palm.payloads.codecs import BadPayload, describe_hint
 from palm.runtime.user_code.declarations.introspection import cached_codec
 from palm.testing.isolation.module_source import source_of
-from palm.testing.machine.history import Call, describe
+from palm.testing.machine.history import Call, as_line, describe
 from palm.testing.machine.snapshots import LostAnswer, Snapshot
 
 
@@ -25,12 +26,14 @@ class Transition(NamedTuple):
         prediction: The model's own answer in a one-item tuple, if it has given one.
         objection: Why a method with a parameter `result` has rejected the answer.
         needs_lost_answer: Whether the outcome may depend on the value of a lost answer.
+        lost_prediction: The model's own answer to a call that has none.
     """
 
     state: Snapshot | None
     prediction: tuple[Any, ...] = ()
     objection: str = ""
     needs_lost_answer: bool = False
+    lost_prediction: Any = None
 
 
 def check_model(kind: type, functions: Iterable[str]) -> None:
@@ -123,8 +126,40 @@ class Model:
                     "its state in attributes of self, and do not use the time or random numbers"
                 )
 
-    def count_changed_states(self, call: Call, states: Iterable[Snapshot]) -> int:
-        return sum(self.apply(state, call).state not in (None, state) for state in states)
+    def write_rank(self, call: Call, states: Iterable[Snapshot]) -> tuple[int, bool, bool]:
+        """Return a key that sorts unanswered calls: known reads, then those that need their answer, then writes."""
+        transitions = {}
+        for state in states:
+            with suppress(BadRequest):  # the state may be older than an id in the payload
+                transitions[state] = self._run(state, call)  # not `apply`, whose records affect the verdict
+        changes = sum(transition.state not in (None, state) for state, transition in transitions.items())
+        is_unknown = all(transition.state is None for transition in transitions.values())
+        needs_answer = is_unknown or _judges(getattr(self.start.restore(), call.function.name), call)
+        return changes, needs_answer, self.has_written(call.function.name)
+
+    def has_written(self, function: str) -> bool:
+        """Whether any call of this function has changed a state so far."""
+        return any(
+            call.function.name == function and transition.state not in (None, state)
+            for (state, call), transition in self.transitions.items()
+        )
+
+    # The sweep plans with the next two methods. It tries orders that no history has had, so they ignore all errors.
+
+    def state_after(self, state: Snapshot, *calls: Call) -> Snapshot:
+        """Return the state after the calls, even if their answers would be different in this order."""
+        for call in calls:
+            with suppress(BadRequest):
+                state = self.apply(state, call).state or self.apply(state, call.without_answer).state or state
+        return state
+
+    def predict(self, state: Snapshot, call: Call) -> object:
+        """Return a value that is equal for the states in which the model treats a call alike."""
+        try:
+            is_accepted = self.apply(state, call).state is not None
+            return is_accepted, as_line(self.apply(state, call.without_answer).lost_prediction)
+        except BadRequest:
+            return None
 
     def _run(self, state: Snapshot, call: Call) -> Transition:
         transition = self._call_method(state, call)
@@ -178,7 +213,7 @@ class Model:
         method = getattr(model, call.function.name)
         payload = self._snapshot(call.payload).restore()
         arguments, keywords = ((), dict(payload)) if call.is_rpc else ((payload,), {})
-        judges = "result" in list(inspect.signature(method).parameters)[len(arguments) :] and "result" not in keywords
+        judges = _judges(method, call)
         if judges:
             keywords["result"] = (
                 self._lost.setdefault(call, LostAnswer(call.function.name))
@@ -196,7 +231,7 @@ class Model:
         if judges and not isinstance(prediction, ApplicationError):
             return self._accept_judged(prediction, keywords["result"], state, after, call)
         if call.returned is None:
-            return Transition(after)
+            return Transition(after, lost_prediction=prediction)
         try:
             is_right = _is_answer_of(call, prediction)
         except (TypeError, ValueError, BadPayload) as error:
@@ -245,6 +280,14 @@ class Model:
             raise BadRequest(
                 f"the model {self._name} must be copied, but its state, a payload or a result cannot be: {error}"
             ) from error
+
+
+def _judges(method: Callable[..., object], call: Call) -> bool:
+    """Whether a model's method has a parameter `result` that is not part of the payload."""
+    parameters = list(inspect.signature(method).parameters)
+    if call.is_rpc:
+        return "result" in parameters and "result" not in call.payload
+    return "result" in parameters[1:]
 
 
 def _is_echo(returned: object, result: object) -> bool:

@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import ExitStack, chdir, contextmanager
 from functools import cache, cached_property
 from pathlib import Path
-from typing import Any, Awaitable, Callable, ClassVar, Iterator
+from typing import Any, Awaitable, Callable, ClassVar, Collection, Iterator
 
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
@@ -28,7 +28,7 @@ from palm.testing.isolation.module_state import ModuleState
 from palm.testing.machine import expected_results
 from palm.testing.machine.seeds import SEEDS, unmutated_seeds
 from palm.testing.machine.step_faults import StepFault, StepInjector, step_faults
-from palm.testing.machine.tally import Tally, count_interrupted, first_fault_ns, plural
+from palm.testing.machine.tally import Tally, count_interrupted, first_fault_ns, plural, real_service_caveats
 from palm.testing.project.empty_directory import empty_directory_hint
 from palm.testing.simulate import Simulation
 from palm.testing.weak_tests import WeakTestWarning
@@ -90,6 +90,8 @@ class PalmMachine(RuleBasedStateMachine):
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
         palm_strict: If True, faults also land inside functions, and each instance has its own globals. A message for
             which `expected` names a result must then have it, unless the message fails after a fault.
+        palm_packages: The import names of installed packages of which each instance gets its own globals, as it then
+            does of your modules. By default, all instances share the globals of libraries.
         palm_headers: The headers of the jobs, as a dict. To log in, define a method that returns the dict instead. It
             runs once in each example, after the servers have started, and its result replaces it.
         durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store
@@ -116,6 +118,7 @@ class PalmMachine(RuleBasedStateMachine):
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
     palm_strict: ClassVar[bool] = False
+    palm_packages: ClassVar[Collection[str]] = ()
     palm_headers: Any = None  # a subclass may define a dict or a method
     # `durable` is not declared, because a subclass or a mixin may use that name for a rule or for its own state.
     __outcomes: ClassVar[Counter[str]] = Counter()
@@ -229,7 +232,7 @@ class PalmMachine(RuleBasedStateMachine):
         is_durable = inspect.getattr_static(self, "durable", False) is True
         sim = Simulation(seed=seed, durable=is_durable)
         has_setup = type(self).palm_setup is not PalmMachine.palm_setup
-        if has_setup or self.palm_strict:
+        if has_setup or self.palm_strict or self.palm_packages:
             self.__start_isolated(sim, seed, has_setup=has_setup)
         else:  # the test and the servers share all globals and files, as they do in `simulate`
             self.__start_server(sim)
@@ -250,7 +253,10 @@ class PalmMachine(RuleBasedStateMachine):
         candidates = [name for name in names if name not in sim.cluster.instances] or names
         own_name = default_name(kind.__name__) if inspect.isclass(kind) else ""
         self.__server_name = own_name if own_name in candidates else candidates[0]
-        sim.serve(kind, name=self.__server_name, instances=self.instances, service_s=self.service_s)
+        self._palm_serve(sim, self.__server_name)
+
+    def _palm_serve(self, sim: Simulation, name: str) -> None:
+        sim.serve(type(self).server, name=name, instances=self.instances, service_s=self.service_s)
 
     def _palm_server_names(self) -> list[str]:
         return [stage.server for stage in parse_route(self.route)]
@@ -369,8 +375,9 @@ class PalmMachine(RuleBasedStateMachine):
         __tracebackhide__ = True
         if self.sim is None:
             return
-        sim, self.sim = self.sim, None
+        sim = self.sim
         with ExitStack() as stack:
+            stack.callback(setattr, self, "sim", None)
             stack.push(self.__isolation)
             stack.push(sim)  # after an error, the simulation skips its clean-shutdown checks
             self._palm_finish(sim)
@@ -410,6 +417,7 @@ class PalmMachine(RuleBasedStateMachine):
     def __update_summary(self, sim: Simulation) -> None:
         tally = self._palm_tally
         tally.examples += 1
+        tally.caveats = real_service_caveats(sim.real_io) | tally.caveats
         tally.interrupted += count_interrupted(sim.timeline)
         for job in self.sent:
             tally.messages += len(job.payloads)
@@ -422,7 +430,7 @@ class PalmMachine(RuleBasedStateMachine):
         )
         if not self.palm_strict:
             text += "; set `palm_strict = True` to check such messages, and to inject faults inside functions"
-        notes.update_note(type(self), text)
+        notes.update_note(type(self), "; ".join([text, *tally.caveats.values()]))
 
     def __count_outcomes(self, sim: Simulation) -> None:
         route = parse_route(self.route)
@@ -463,4 +471,9 @@ def _module_state_of(machine: type[PalmMachine]) -> ModuleState:
     """Return the state of the user's modules. All examples share it, since it remembers how the first one began."""
     bases = [base for base in machine.__mro__ if base not in PalmMachine.__mro__]
     own_classes = [base for base in bases if not base.__module__.startswith(PACKAGE)]
-    return ModuleState(sys.modules.get(machine.__module__), own_classes, opaque_classes=machine._palm_opaque_classes())
+    return ModuleState(
+        sys.modules.get(machine.__module__),
+        own_classes,
+        opaque_classes=machine._palm_opaque_classes(),
+        packages=machine.palm_packages,
+    )

@@ -6,14 +6,17 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from palm.errors import HandlerFailed
+from palm.sim.cluster import SimInstance
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.explain import explain
 from palm.sim.timeline.model import Timeline
+from palm.sim.user_code.user_files import describe_error as describe_exception
+from palm.testing import notes
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.linearizability import Violation
+from palm.testing.machine.short_values import ShortValues
 
 MAX_ROWS = 30
-MAX_CELL_CHARACTERS = 40
 
 
 class _Row(NamedTuple):
@@ -35,6 +38,7 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
         lines.append(
             f"PALM ran {names} again for the same call, and a second effect would explain the history.\n"
             "The usual fix is to save `self.message.id` and the answer in the same atomic write as the change.\n"
+            "If losing the call is better than repeating it, give the function the option `at_most_once=True`.\n"
             f"If a second effect is acceptable, add `repeats = {{{names}}}` to the machine."
         )
     return _report(lines, call, history, timeline)
@@ -48,6 +52,23 @@ def describe_error(call: Call, history: Sequence[Call], timeline: Timeline) -> s
     return _report(lines, call, history, timeline)
 
 
+def describe_failed_start(instance: SimInstance, call: Call, history: Sequence[Call], timeline: Timeline) -> str:
+    lines = [f"{instance.name} failed to start: {instance.refused}", f"{call} then failed: {call.error}"]
+    return _report(lines, call, history, timeline)
+
+
+def describe_history(history: Sequence[Call], timeline: Timeline) -> str:
+    """Return the table for a failure of `judge`, which has no wrong call."""
+    rows = _rows(None, history, timeline)
+    more = [f"          ({len(rows) - MAX_ROWS} later rows)"] if len(rows) > MAX_ROWS else []
+    return "\n".join(["", *_table(rows[:MAX_ROWS]), *more, ""])
+
+
+def show_first_failure(machine: str, error: BaseException) -> None:
+    brief = str(error).rpartition("\n\n")[0]  # the explanation helps only once the example is small
+    notes.print_now(f"\n{machine} has failed, and is shrinking this example:\n{brief or describe_exception(error)}\n")
+
+
 def _has_fault(timeline: Timeline) -> bool:
     return any(step.is_fault for step in timeline.steps)
 
@@ -56,13 +77,13 @@ def _report(finding: list[str], culprit: Call, history: Sequence[Call], timeline
     return "\n".join([*finding, "", *_table(_rows(culprit, history, timeline)), "", *explain(timeline).summary])
 
 
-def _rows(culprit: Call, history: Sequence[Call], timeline: Timeline) -> list[_Row]:
+def _rows(culprit: Call | None, history: Sequence[Call], timeline: Timeline) -> list[_Row]:
     """Return the starts and ends of calls, and the faults, up to the culprit's end."""
-    rows = []
+    rows, last, short = [], None, ShortValues(history)
     for call in history:
-        rows.append(_Row(call.called_ns, call.called, call.client, _shorten(str(call))))
+        rows.append(_Row(call.called_ns, call.called, call.client, short.call(call)))
         if call.error is None:
-            answer = _shorten(describe(call.answer))
+            answer = short.answer(call)
         else:
             answer = f"{describe(call.error)} ({'may have run' if call.may_have_run else 'did not run'})"
         rows.append(_Row(call.ended_ns, call.returned or call.called + 0.5, call.client, f"  -> {answer}"))
@@ -72,15 +93,11 @@ def _rows(culprit: Call, history: Sequence[Call], timeline: Timeline) -> list[_R
         if step.is_fault:
             text = f"{step.instance} {step.outcome}" if step.outcome else step.description.replace("`", "")
             rows.append(_Row(step.at_ns, -1, None, f"*** {text}"))
-    if culprit.is_closing and _has_fault(timeline):
-        closing_ns = min(call.called_ns for call in history if call.is_closing)
-        rows.append(_Row(closing_ns, -1, None, "*** all faults have ended"))
+    closing = [call for call in history if call.is_closing]
+    if closing and _has_fault(timeline):
+        rows.append(_Row(closing[0].called_ns, -1, None, "*** all faults have ended"))
     rows.sort(key=lambda row: row[:2])
-    return rows[: rows.index(last) + 1]
-
-
-def _shorten(text: str) -> str:
-    return text if len(text) <= MAX_CELL_CHARACTERS else f"{text[: MAX_CELL_CHARACTERS - 3]}..."
+    return rows if last is None else rows[: rows.index(last) + 1]
 
 
 def _table(rows: list[_Row]) -> list[str]:

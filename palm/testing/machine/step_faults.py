@@ -41,7 +41,8 @@ _WEIGHTS = {
 leases, the detection of a failed instance, and a client's timeout, but cost more to simulate.
 """
 
-_STEPS = st.integers(0, 5) | st.integers(0, 11) | st.integers(0, 47)
+LAST_OPPORTUNITY = 47
+_STEPS = st.integers(0, 5) | st.integers(0, 11) | st.integers(0, LAST_OPPORTUNITY)
 """Each operation of a function has two opportunities, and most functions have few operations."""
 
 SLOW_WRITE_NS = 20_000_000
@@ -78,12 +79,14 @@ class StepInjector(Injector):
 
     Attributes:
         runs: The executions on those instances, by the trace id of their message and their `server.function`.
+        moments: The opportunities that a `StepFault` counts, by the trace id of their message.
         slows_writes: Whether each function's first writes take `SLOW_WRITE_NS`, which does not count as a fault.
     """
 
     def __init__(self, sim: Simulation, instances: Collection[str]) -> None:
         super().__init__(sim, Plan(0, ()), Limits(inf), None)
         self.runs = defaultdict[tuple[bytes, str], list[Execution]](list)
+        self.moments = defaultdict[bytes, list[tuple[Step, Phase]]](list)
         self.slows_writes = False
         self._slowed_writes = Counter[Execution]()
         self._instances = instances
@@ -115,11 +118,15 @@ class StepInjector(Injector):
             return None
         if step.kind == START and phase == "before":
             self._traces[step.execution] = _current_traces()
-            for trace in self._traces[step.execution]:
+        traces = self._traces.get(step.execution, [])
+        if step.kind == START and phase == "after":  # a run that is killed before this has had no effect
+            for trace in traces:
                 self.runs[trace, step.execution.function].append(step.execution)
         if not faults_at(step, phase) or step.outcome == STORE_NOT_READY:
             return None
-        fault = self._take_due_fault(step, self._traces.get(step.execution, []))
+        for trace in traces:
+            self.moments[trace].append((step, phase))
+        fault = self._take_due_fault(step, traces)
         if fault is None:
             return self._slow_write(step, effect) if phase == "before" and self.slows_writes else None
         if fault.kind == "kill" and has_last_replica(self._sim, step.instance):

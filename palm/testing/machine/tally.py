@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, field
 from math import inf
 
 from palm.sim.timeline.model import Execution, Step, Timeline
+from palm.sim.user_code.unsupported.real_io import RealIO
 
 
 @dataclass(slots=True)
 class Tally:
-    """The totals of one machine's passing examples.
+    """The totals of one `PalmMachine`'s passing examples.
 
     Attributes:
-        messages: The messages of jobs, or the calls.
+        messages: The messages of jobs.
         failed: Those that ended with an error other than an `ApplicationError`.
         empty: The messages that succeeded without a result.
         interrupted: The runs of a function during which a fault hit its instance.
-        has_shown_failure: Whether the first failure has been printed.
-        undecided: The number of histories that the model could not judge, by reason.
-        succeeded: The functions that have returned a result to a `ModelMachine`.
-        last_errors: The latest error of each function.
+        caveats: The findings that make a pass mean less, by topic.
     """
 
     examples: int = 0
@@ -29,10 +26,16 @@ class Tally:
     failed: int = 0
     empty: int = 0
     interrupted: int = 0
-    has_shown_failure: bool = False
-    undecided: Counter[str] = field(default_factory=Counter)
-    succeeded: set[str] = field(default_factory=set)
-    last_errors: dict[str, str] = field(default_factory=dict)
+    caveats: dict[str, str] = field(default_factory=dict)
+
+
+def real_service_caveats(real_io: RealIO) -> dict[str, str]:
+    """Return a part of the summary if a server has used a real service, as it can through a driver in C."""
+    for effect in real_io.found.values():
+        if effect.is_external:
+            reason = "because the simulator cannot interleave its operations"
+            return {"real service": f"races in a real service were not tested, {reason} ({effect.finding})"}
+    return {}
 
 
 def first_fault_ns(timeline: Timeline) -> float:

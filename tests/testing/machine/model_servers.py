@@ -1,8 +1,12 @@
 """Servers for the tests of the machines. They have their own module, so that the tests share none of its globals."""
 
+import _socket
 import asyncio
+import os
 import time
+import uuid
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 
 import palm
@@ -214,3 +218,96 @@ class Numbers(palm.RegisteredServer):
 class Total(palm.ReduceServer):
     def add(self, total: int, item: int) -> int:
         return total + item
+
+
+class Checkout(palm.RegisteredServer):
+    """Pays an order that has been approved `approvals` times. Its send number `unsafe` has no idempotency key."""
+
+    approvals, unsafe = 0, None
+
+    def create(self, name: str) -> dict[str, str]:
+        return {"order": self.message.id, "name": name}
+
+    def approve(self, order: str) -> int:
+        return self.store.increment(f"approvals/{order}")
+
+    def pay(self, order: str) -> bool:
+        if int(self.store.get(f"approvals/{order}") or 0) < self.approvals:
+            return False
+        self._send(order, 0)
+        self._send(order, 1)
+        self._send(order, 2)
+        return True
+
+    def _send(self, order, number):
+        if self.store.get(f"done/{order}/{number}") is None:
+            key = uuid.uuid4().hex if number == self.unsafe else ""
+            with open(f"sent {order.replace('/', '')} {number}.{key}", "w"):
+                self.store.put(f"done/{order}/{number}", b"")
+
+
+class Accounts(palm.RegisteredServer):
+    """A deposit is atomic, but interest overwrites one that comes between its read and its write."""
+
+    @palm.rpc
+    def deposit(self, account: str, amount: int) -> None:
+        self.store.increment(account, amount)
+
+    @palm.rpc
+    def double(self, name: str) -> None:
+        self.store.put(name, b"%d" % (2 * self.balance(name)))
+
+    @palm.rpc
+    def balance(self, account: str) -> int:
+        return int(self.store.get(account) or 0)
+
+
+class Requests(palm.RegisteredServer):
+    """Counts each request of a tenant once."""
+
+    @palm.rpc
+    def add(self, tenant: int, request: str) -> None:
+        self.store.put(f"{tenant}/{request}", b"")
+
+    @palm.rpc
+    def count(self, tenant: int) -> int:
+        return len(list(self.store.list(f"{tenant}/")))
+
+
+class RetryingKv(Kv):
+    @palm.rpc(retries=2)
+    def write(self, value: int) -> None:
+        super().write(value)
+        raise Deadlock
+
+
+class DoublingKv(Kv):
+    """Adds twice in a second attempt, although the first has done nothing."""
+
+    def write(self, value: int) -> None:
+        self.store.put("value", b"%d" % ((self.read() or 0) + value * self.message.attempt))
+
+
+class UnstartableKv(Kv):
+    def on_start(self):
+        raise Deadlock("no schema")
+
+
+class RealSocketKv(Kv):
+    def read(self) -> int | None:
+        with closing(_socket.socket()) as connection:  # as a driver in C would
+            connection.connect(("127.0.0.1", int(os.environ["REAL_PORT"])))
+        return super().read()
+
+
+class Notes(palm.RegisteredServer):
+    """Keeps its text in each instance's memory."""
+
+    text = ""
+
+    def save(self, text: str) -> Item:
+        self.text = text
+        return Item(text)
+
+    def load(self, _: str) -> Item:
+        return Item(self.text)

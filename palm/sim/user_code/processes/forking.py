@@ -39,10 +39,12 @@ class Copies:
     If `proxies_caches`, a `ProcessCache` takes the place of each `lru_cache`.
     """
 
-    def __init__(self, shared: Container[int], *, proxies_caches: bool = False) -> None:
+    def __init__(
+        self, shared: Container[int], *, proxies_caches: bool = False, in_libraries: Container[int] | None = None
+    ) -> None:
         self._proxies_caches = proxies_caches
         self._shared = shared
-        self._in_libraries = library_globals()
+        self._in_libraries = library_globals() if in_libraries is None else in_libraries
         self._copies: dict[int, Any] = {}
 
     def replace_in(self, contents: Contents) -> Contents:

@@ -266,7 +266,7 @@ _scan = ModuleScan()
 _library_globals: dict[int, object] = {}
 
 
-def library_globals() -> Container[int]:
+def library_globals() -> Collection[int]:
     """Return the ids of the objects that are shared global variables of libraries, such as `django.conf.settings`."""
     for name in _scan.new_names():
         _scan.known.add(name)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABCMeta
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import compress, count, filterfalse
 from operator import is_not
@@ -38,6 +38,7 @@ from palm.sim.user_code.processes.mutable_parts import (
     parts_of,
     referents_of,
 )
+from palm.sim.user_code.processes.separated_packages import SeparatedPackages
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000
@@ -57,7 +58,8 @@ class ProcessGlobals:
     """The state of the user's modules in each simulated process. Code outside these processes uses the key None.
 
     If the test `serves_web`, web applications are left out, because each gets an `ApplicationState`. Each process
-    then also has its own data in the classes of ORM models, unless it `shares_models`.
+    then also has its own data in the classes of ORM models, unless it `shares_models`. The globals of libraries stay
+    shared, except for those of `packages`.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class ProcessGlobals:
         *,
         serves_web: bool = False,
         shares_models: bool = False,
+        packages: SeparatedPackages | None = None,
     ) -> None:
         self.serves_web = serves_web
         self.is_test_idle = False
@@ -75,6 +78,7 @@ class ProcessGlobals:
         self.sharings: list[tuple[ModuleType | type, Sharing]] = []
         self.before_switch: Callable[[object], None] = lambda leaving: None
         self._sharing = sharing
+        self._packages = packages
         self._saved: dict[object, list[Contents]] = {None: []}
         self._current: object = None
         self._initial: list[tuple[Part, Contents]] = []
@@ -99,7 +103,7 @@ class ProcessGlobals:
         self.switch_to(None)
         classes = {id(kind): kind for module in new for kind in _classes_of(module)}.values()
         models = {kind: None for kind in classes if self._separates_models and is_model(kind)}
-        plain_classes = [kind for kind in classes if _is_plain_class(kind) and kind not in models]
+        plain_classes = [kind for kind in classes if self._is_plain(kind) and kind not in models]
         self._plain_classes += plain_classes
         holders: list[ModuleType | type] = [*new, *plain_classes, *models]
         self._seen.update((id(module), module) for module in new)
@@ -107,7 +111,7 @@ class ProcessGlobals:
         sharings = [(holder, self._sharing(holder)) for holder in holders]
         self.sharings += sharings
         # A model class of an ORM is tied to registries in its library, which all processes share.
-        self._share_in_bulk([dict(vars(kind)) for kind in classes if not _is_plain_class(kind) and kind not in models])
+        self._share_in_bulk([dict(vars(kind)) for kind in classes if not self._is_plain(kind) and kind not in models])
         self._share_in_bulk([value for kind in models for value in vars(kind).values() if belongs_to_orm(value)])
         kept = [value for holder, sharing in sharings for value in _values_of(holder, sharing.kept)]
         shared = [value for holder, sharing in sharings for value in _values_of(holder, sharing.shared)]
@@ -229,7 +233,8 @@ class ProcessGlobals:
 
     def _copied_contents(self, start: int) -> list[Contents]:
         """Return the test's contents of the parts from index `start` on, as a new process gets them."""
-        own, copies = list(self._saved[None]), Copies(self._shared, proxies_caches=self.serves_web)
+        own = list(self._saved[None])
+        copies = Copies(self._shared, proxies_caches=self.serves_web, in_libraries=self._library_globals())
         self._without_copies += [None] * (len(own) - len(self._without_copies))
         for index in compress(count(), map(is_not, self._saved[None], self._without_copies)):
             if not may_need_copies(own[index]):  # as for nearly all parts
@@ -256,6 +261,13 @@ class ProcessGlobals:
             self._changes.update(saved)
         return saved
 
+    def _library_globals(self) -> Container[int]:
+        return library_globals() if self._packages is None else self._packages.shared_globals()
+
+    def _is_plain(self, kind: type) -> bool:
+        has_separated_metaclass = self._packages is not None and type(kind).__module__ in self._packages
+        return _is_plain_class(kind) or (has_separated_metaclass and not is_mapped(kind))
+
     def _is_new(self, value: object) -> bool:
         return not is_opaque(value) and id(value) not in self._seen and not self._is_skipped(value)
 
@@ -264,7 +276,7 @@ class ProcessGlobals:
 
     def _share_in_bulk(self, level: list[Any]) -> None:
         """Do as `_share` does, but find no parts. The models of an ORM lead to a hundred thousand objects."""
-        skipped, engine = library_globals(), engine_class()
+        skipped, engine = self._library_globals(), engine_class()
         while level:
             groups, level = by_class(level), []
             for kind, values in groups.items():
@@ -284,7 +296,7 @@ class ProcessGlobals:
     def _share(self, values: list[Any]) -> list[Part]:
         """Mark all that the values refer to as shared, except for connection pools. Return the parts found."""
         found: list[Part] = []
-        skipped, engine = library_globals(), engine_class()
+        skipped, engine = self._library_globals(), engine_class()
         for value in values:
             key = id(value)  # each call runs the audit hooks
             if key in self._seen or key in skipped or self._is_skipped(value):
@@ -306,7 +318,7 @@ class ProcessGlobals:
         """Return the parts that the values refer to and that no earlier search has found."""
         found: list[Part] = []
         known = len(self._seen)
-        skipped, engine = library_globals(), engine_class()
+        skipped, engine = self._library_globals(), engine_class()
         for value in values:
             if is_opaque(value) or (key := id(value)) in self._seen or key in skipped or self._is_skipped(value):
                 continue

@@ -1,0 +1,46 @@
+"""Everything that the machines need from Hypothesis beyond its documented interface."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from hypothesis import core
+from hypothesis.reporting import with_reporter as with_reporter
+from hypothesis.stateful import initialize, precondition, rule
+from hypothesis.vendor.pretty import pretty as pretty
+
+_RULE_MARKERS: dict[str, Any] = {"hypothesis_stateful_rule": rule, "hypothesis_stateful_initialize_rule": initialize}
+_SEED, _BLOB = "_hypothesis_internal_use_seed", "_hypothesis_internal_use_reproduce_failure"
+
+
+def is_abandoned() -> bool:
+    """Whether Hypothesis is ending the example with an exception of its own, and will ignore its outcome."""
+    return type(sys.exception()).__name__ in ("StopTest", "UnsatisfiedAssumption")
+
+
+def is_rule_or_invariant(method: object) -> bool:
+    return any(name.startswith("hypothesis_stateful") for name in vars(method))
+
+
+def with_rule_of(method: object, function: Callable[..., None]) -> Callable[..., None]:
+    """Make a function a rule that has the strategies and preconditions of the rule `method`."""
+    marker = next(name for name in _RULE_MARKERS if hasattr(method, name))
+    original = getattr(method, marker)
+    decorator: Callable[..., Callable[..., Callable[..., None]]] = _RULE_MARKERS[marker]
+    function = decorator(**original.arguments)(function)
+    for condition in original.preconditions:
+        function = precondition(condition)(function)
+    return function
+
+
+def copy_seed(machine: type, factory: object) -> None:
+    """Apply a machine's `@seed` and `@reproduce_failure` to a factory of machines."""
+    for name in (_SEED, _BLOB):
+        setattr(factory, name, getattr(machine, name, None))
+
+
+def ignores_database(machine: type) -> bool:
+    """Whether `--hypothesis-seed` or `@reproduce_failure` has chosen the examples."""
+    return core.global_force_seed is not None or getattr(machine, _BLOB, None) is not None

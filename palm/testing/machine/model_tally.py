@@ -1,0 +1,110 @@
+"""The outcome of a `ModelMachine`'s passing example, and the totals that pytest's summary shows."""
+
+from __future__ import annotations
+
+import warnings
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from palm.sim.timeline.model import Timeline
+from palm.testing import notes
+from palm.testing.machine.earlier_results import NoField, NoResult
+from palm.testing.machine.history import Call, describe
+from palm.testing.machine.linearizability import Undecided
+from palm.testing.machine.model import Model
+from palm.testing.machine.tally import count_interrupted, plural
+from palm.testing.weak_tests import WeakTestWarning
+
+
+class Passed(NamedTuple):
+    """An example that has passed.
+
+    Attributes:
+        steps_ended_s: The simulated time after the last step, and before the final calls.
+        left_out: Why calls were not made, by the name of their function.
+        caveats: The findings that make the pass mean less, by topic.
+    """
+
+    history: list[Call]
+    timeline: Timeline
+    model: Model
+    undecided: Undecided | None
+    steps_ended_s: float
+    left_out: dict[str, NoResult]
+    caveats: dict[str, str]
+
+
+@dataclass(slots=True)
+class ModelTally:
+    """The totals of one machine's passing random examples.
+
+    Attributes:
+        failed: The calls that ended with an error other than an `ApplicationError`.
+        interrupted: The runs of a function during which a fault hit its instance.
+        undecided: The number of histories that the model could not judge, by reason.
+        succeeded: The functions that have returned a result.
+        last_errors: The latest error of each function.
+        sweep: The part of the summary that describes the sweep.
+    """
+
+    machine: type
+    examples: int = 0
+    calls: int = 0
+    failed: int = 0
+    interrupted: int = 0
+    undecided: Counter[str] = field(default_factory=Counter)
+    succeeded: set[str] = field(default_factory=set)
+    last_errors: dict[str, str] = field(default_factory=dict)
+    left_out: dict[str, NoResult] = field(default_factory=dict)
+    caveats: dict[str, str] = field(default_factory=dict)
+    sweep: str = ""
+
+    def add(self, example: Passed) -> None:
+        self.examples += 1
+        self.calls += len(example.history)
+        self.failed += sum(call.error is not None for call in example.history)
+        self.interrupted += count_interrupted(example.timeline)
+        self.undecided.update(example.undecided or ())
+        self.add_findings(example)
+        self.update_summary()
+
+    def add_findings(self, example: Passed) -> None:
+        """Note what a run has shown about the functions, without counting it as an example."""
+        self.caveats = example.caveats | self.caveats
+        for call in example.history:
+            if call.has_result:
+                self.succeeded.add(call.function.name)
+            else:
+                self.last_errors[call.function.name] = str(call.error or describe(call.answer))
+        for name, reason in example.left_out.items():
+            if not isinstance(self.left_out.get(name), NoField):
+                self.left_out[name] = reason
+
+    def update_summary(self) -> None:
+        made = f"{plural(self.calls, 'call')} in {plural(self.examples, 'example')}"
+        parts = [
+            f"{self.machine.__name__} made {made}, of which {self.failed:,} had no answer",
+            f"faults interrupted {plural(self.interrupted, 'function')}",
+            self.sweep,
+            *self.caveats.values(),
+            *(f"histories that {reason}: {count:,}" for reason, count in self.undecided.items()),
+        ]
+        notes.update_note(self.machine, "; ".join(filter(None, parts)))
+
+    def never_made(self) -> dict[str, NoResult]:
+        """Return the functions whose calls were all left out."""
+        made = self.succeeded.union(self.last_errors)
+        return {name: reason for name, reason in self.left_out.items() if name not in made}
+
+    def weaknesses(self) -> Iterator[str]:
+        for name, error in (self.left_out | self.last_errors).items():
+            if name not in self.succeeded:
+                yield f"{name} never succeeded, so its results were not checked: {error}"
+        if self.undecided.total() > self.examples / 2:
+            yield f"most histories were not checked, because they are ones that {self.undecided.most_common()[0][0]}"
+
+    def warn_if_weak(self) -> None:
+        for text in self.weaknesses():
+            warnings.warn(text, WeakTestWarning, stacklevel=2)

@@ -1,0 +1,177 @@
+"""Runs the parts of the search in order, and reports the smallest failure."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import NoReturn
+
+from hypothesis import Phase, settings
+
+from palm.errors import BadRequest
+from palm.testing.machine.earlier_results import NoField
+from palm.testing.machine.hypothesis_internals import ignores_database
+from palm.testing.machine.model_tally import ModelTally, Passed
+from palm.testing.machine.report import show_first_failure
+from palm.testing.machine.search.progress import Progress
+from palm.testing.machine.search.random_examples import for_each_example
+from palm.testing.machine.search.samples import sample
+from palm.testing.machine.search.saved_steps import SavedSteps
+from palm.testing.machine.search.shrinking import shrink
+from palm.testing.machine.search.steps import (
+    Failure,
+    Machine,
+    Outcome,
+    Step,
+    as_code,
+    failure_classes,
+    replay,
+    run_steps,
+)
+from palm.testing.machine.search.sweep import FAULT_KINDS, Sweep
+from palm.testing.recorder import Recording
+
+DEFAULT_EXAMPLES = 100
+"""Hypothesis's default for `max_examples`. With it, the sweep takes the place of half of the examples."""
+MIN_FAULTS = 20
+"""A sweep with fewer faults is too small to take their place."""
+
+
+class Search:
+    """One run of a machine's `TestCase`."""
+
+    def __init__(self, machine: Machine, options: settings, progress: Progress) -> None:
+        self._machine = machine
+        self._options = options
+        self._progress = progress
+        self._samples = {name: sample(strategy) for name, strategy in machine.calls.items()}
+        self._tally = ModelTally(machine)
+        self._sweep: Sweep | None = None
+        if reason := self._reason_for_no_sweep():
+            self._tally.sweep = f"there was no sweep, because {reason}"
+        else:
+            self._sweep = Sweep(machine, self._samples, self._replay_for_sweep)
+        self._saved: SavedSteps | None = None
+        if options.database is not None and not ignores_database(machine):
+            self._saved = SavedSteps(options.database, machine, self._samples)
+        self._reserve: list[list[Step]] = []
+        """The second half of the examples. Another run of Hypothesis with the same seed would repeat the first."""
+
+    def run(self) -> None:
+        __tracebackhide__ = True
+        failure = self._reuse() or self._run_examples() or self._run_sweep() or self._run_reserve()
+        if failure is not None:
+            self._report(failure)
+        for name, reason in self._tally.never_made().items():
+            if isinstance(reason, NoField):
+                raise BadRequest(f"{self._machine.__name__}.calls[{name!r}] uses result_of, but {reason}")
+        self._tally.warn_if_weak()
+
+    def _reason_for_no_sweep(self) -> str:
+        if not self._machine.palm_sweep:
+            return "palm_sweep is False"
+        if FAULT_KINDS.isdisjoint(self._machine._palm_step_fault_kinds()):
+            return "the machine has none of the faults kill, pause and delay"
+        return "" if Phase.generate in self._options.phases else "the phase `generate` is off"
+
+    def _reuse(self) -> Failure | None:
+        if self._saved is None or Phase.reuse not in self._options.phases:
+            return None
+        steps = self._saved.load()
+        if steps is None:
+            return None
+        outcome = replay(self._machine, steps)
+        if isinstance(outcome, Failure):
+            return outcome
+        self._saved.clear()
+        return None
+
+    def _run_examples(self) -> Failure | None:
+        __tracebackhide__ = True
+        has_reserve = self._sweep is not None and self._options.max_examples == DEFAULT_EXAMPLES
+        failures: list[Failure] = []
+
+        def test(state: Machine, steps: list[Step]) -> None:
+            __tracebackhide__ = True
+            if has_reserve and self._tally.examples >= DEFAULT_EXAMPLES // 2 and not failures:
+                self._reserve.append(steps)
+                return
+            outcome = run_steps(state, steps)
+            if isinstance(outcome, Failure):
+                failures.append(outcome)
+                raise outcome.error
+            self._count(steps, outcome)
+
+        phases = set(self._options.phases) - {Phase.shrink, Phase.explain}
+        try:
+            for_each_example(self._machine, settings(self._options, phases=phases, report_multiple_bugs=False), test)
+        except failure_classes() as error:
+            if not failures or error is not failures[-1].error:  # as for a health check, or a flaky test
+                raise
+            return failures[-1]
+        return None
+
+    def _count(self, steps: list[Step], example: Passed) -> None:
+        self._tally.add(example)
+        if self._sweep is not None:
+            self._sweep.learn(steps, example)
+        self._progress.show(f"example {self._tally.examples:,}")
+
+    def _run_sweep(self) -> Failure | None:
+        if self._sweep is None:
+            return None
+        failure = self._sweep.run()
+        self._tally.sweep = self._sweep.summary()
+        self._tally.update_summary()
+        return failure
+
+    def _replay_for_sweep(self, steps: list[Step]) -> Outcome:
+        assert self._sweep is not None, "it is running"
+        self._progress.show(f"the sweep has tried {self._sweep.tried:,} of {self._sweep.planned:,} faults")
+        outcome = replay(self._machine, steps)
+        if isinstance(outcome, Passed):
+            self._tally.add_findings(outcome)
+        return outcome
+
+    def _run_reserve(self) -> Failure | None:
+        if self._sweep is None or not self._reserve:
+            return None
+        # A warning fails some projects' tests, so it must not be due to the missing examples.
+        if self._sweep.planned >= MIN_FAULTS and not any(self._tally.weaknesses()):
+            return None
+        for steps in self._reserve:
+            outcome = replay(self._machine, steps)
+            if isinstance(outcome, Failure):
+                return outcome
+            if outcome is not None:
+                self._count(steps, outcome)
+        return self._run_sweep()
+
+    def _report(self, first: Failure) -> NoReturn:
+        __tracebackhide__ = True
+        failure = first
+        self._save(first)  # the user may interrupt shrinking
+        if Phase.shrink in self._options.phases:
+            failure = self._shrink(first)
+            self._save(failure)
+        Recording.latest = failure.recording  # pytest's report and its HTML show this simulation
+        code = as_code(self._machine, failure.steps)
+        if code[0] not in getattr(failure.error, "__notes__", ()):  # Hypothesis adds the steps of its own failures
+            blobs = [note for note in getattr(first.error, "__notes__", ()) if "@reproduce_failure" in note]
+            for note in ("Falsifying example:", *code, *failure.notes, *blobs):
+                failure.error.add_note(note)
+        raise failure.error
+
+    def _shrink(self, failure: Failure) -> Failure:
+        self._progress.clear()
+        show_first_failure(self._machine.__name__, failure.error)
+        runs = count(1)
+
+        def replay_with_progress(steps: list[Step]) -> Outcome:
+            self._progress.show(f"shrinking, run {next(runs)}")
+            return replay(self._machine, steps)
+
+        return shrink(failure, replay_with_progress, self._samples, self._machine._palm_step_fault_kinds())
+
+    def _save(self, failure: Failure) -> None:
+        if self._saved is not None:
+            self._saved.save(failure.steps)

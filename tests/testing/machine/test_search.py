@@ -1,0 +1,338 @@
+"""The search of a `ModelMachine`'s `TestCase`: the sweep, its budget, shrinking, saved steps and progress."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import re
+from collections import Counter
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+
+import pytest
+from hypothesis import Phase, assume, event, given, note, seed, settings, target
+from hypothesis import strategies as st
+from hypothesis.database import InMemoryExampleDatabase
+from hypothesis.stateful import rule
+
+from palm.testing import ModelMachine, notes, result_of
+from palm.testing.machine.earlier_results import Result
+from palm.testing.machine.search import driver, progress
+from palm.testing.machine.search.samples import sample
+from palm.testing.machine.search.saved_steps import SavedSteps
+from palm.testing.machine.search.steps import as_code, replay
+from palm.testing.machine.search.sweep import Sweep
+from palm.testing.recorder import Recording
+from tests.support.examples import thinned
+from tests.testing.machine import model_servers as servers
+from tests.testing.machine.test_model_machine import machine_with, write
+
+
+@pytest.fixture(autouse=True)
+def captured(monkeypatch):
+    """Keep the first failures of these machines out of the terminal."""
+    monkeypatch.setattr(notes, "uncaptured", nullcontext)
+
+
+def search(machine, **options):
+    """Run the machine's test, and return its line of pytest's summary."""
+    test = machine.TestCase()
+    test.settings = settings(test.settings, **options)
+    test.runTest()
+    return notes.take_notes()[-1]
+
+
+def failure_of(machine, **options):
+    with pytest.raises((AssertionError, pytest.fail.Exception)) as raised:
+        search(machine, **options)
+    return raised.value
+
+
+def code_of(error):
+    return "\n".join(line for line in error.__notes__ if line.startswith("state"))
+
+
+def sweep_after(machine, calls, closing, runs=100):
+    """Return a sweep that knows one example without faults or races, so that only its own can find a bug."""
+    samples = {name: sample(strategy) for name, strategy in machine.calls.items()}
+    sweep = Sweep(machine, samples, partial(replay, machine))
+    steps = [("begin", {"seed": 0, "calls": [(0, *call, None) for call in calls], "closing": closing})]
+    example = replay(machine, steps)
+    for _ in range(runs // 2):
+        sweep.learn(steps, example)
+    return sweep
+
+
+def faults_in(steps):
+    return [call[3][0] for _, arguments in steps for call in arguments.get("calls", ()) if call[3]]
+
+
+# -- the sweep --------------------------------------------------------------------------------------------------------
+
+
+def test_sweep_finds_a_late_write():
+    failure = sweep_after(machine_with(), [write(1)[1:3]], {"write": {"value": 1}, "read": {}}).run()
+    assert 'repeats = {"write"}' in str(failure.error)
+    assert faults_in(failure.steps) == ["pause"]
+
+
+def checkout(approvals, unsafe):
+    class Approvals:
+        def __init__(self):
+            self.counts = {}
+
+        def create(self, name, result):
+            self.counts[result["order"]] = 0
+
+        def approve(self, order):
+            self.counts[order] += 1
+            return self.counts[order]
+
+        def pay(self, order):
+            return self.counts[order] >= approvals
+
+    class Machine(ModelMachine):
+        server = type("Checkout", (servers.Checkout,), {"approvals": approvals, "unsafe": unsafe})
+        model, faults = Approvals, ["kill"]
+        calls = {"create": st.just("a"), "approve": result_of("create", "order"), "pay": result_of("create", "order")}
+
+        def judge(self, sent, results):
+            assert set(Counter(file.stem for file in Path().glob("sent *")).values()) <= {1}, "sent twice"
+
+    return Machine
+
+
+@pytest.mark.model
+def test_sweep_finds_a_repeated_send_at_any_place_and_depth_with_the_fewest_calls():
+    """One helper makes all the sends, and the example has paid the middle one of three orders."""
+    middle, latest = Result("create", "order", -2), Result("create", "order")
+    for approvals, unsafe in thinned([(depth, place) for depth in (2, 0, 1) for place in (2, 1, 0, None)]):
+        machine = checkout(approvals, unsafe)
+        calls = [*[("create", "a")] * 3, ("approve", latest), *[("approve", middle)] * 2, ("pay", middle)]
+        sweep = sweep_after(machine, calls, {"create": "a", "approve": latest, "pay": latest})
+        failure = sweep.run()
+        if unsafe is None:
+            assert failure is None and sweep.tried == sweep.planned == 7
+            continue
+        assert [call[1] for call in failure.steps[0][1]["calls"]] == ["create", *["approve"] * approvals, "pay"]
+        with pytest.raises(AssertionError, match="sent twice"):
+            exec("\n".join(as_code(machine, failure.steps)), {"Machine": machine})
+
+
+class Balances:
+    def __init__(self):
+        self.money = Counter()
+
+    def deposit(self, account, amount):
+        self.money[account] += amount
+
+    def double(self, name):
+        self.money[name] *= 2
+
+    def balance(self, account):
+        return self.money[account]
+
+
+@pytest.mark.parametrize("timing", [{}, {"step_s": 9}, {"service_s": 2}, {"service_s": 2, "advance": None}])
+def test_sweep_sends_a_conflicting_call_during_a_delay_whatever_the_timing(timing):
+    name = st.sampled_from("abc")
+    calls = {
+        "deposit": st.fixed_dictionaries({"account": name, "amount": st.integers(0, 1)}),
+        "double": st.fixed_dictionaries({"name": name}),
+        "balance": st.fixed_dictionaries({"account": name}),
+    }
+    machine = machine_with(server=servers.Accounts, model=Balances, calls=calls, faults=["delay"], **timing)
+    closing = {"deposit": {"account": "b", "amount": 0}, "double": {"name": "c"}, "balance": {"account": "a"}}
+    failure = sweep_after(machine, [("deposit", {"account": "c", "amount": 1})], closing).run()
+    assert "no order of the calls" in str(failure.error)
+    assert faults_in(failure.steps) == ["delay"]
+
+
+@pytest.mark.parametrize("tenant", [st.just(0), st.shared(st.integers(0, 99))], ids=["unique", "shared"])
+def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
+    class Count:
+        total = 0
+
+        def add(self, tenant, request):
+            self.total += 1
+
+        def count(self, tenant):
+            return self.total
+
+    calls = {
+        "add": st.fixed_dictionaries({"tenant": tenant, "request": st.uuids().map(str)}),
+        "count": st.fixed_dictionaries({"tenant": tenant}),
+    }
+    summary = search(machine_with(server=servers.Requests, model=Count, calls=calls), max_examples=8)
+    assert re.search(r"tried ([1-9]) of \1 faults", summary)
+
+
+def test_summary_names_the_lines_that_the_sweep_cannot_reach():
+    class Retrying(servers.Kv):
+        def write(self, value: int) -> None:
+            super().write(value)
+            if self.message.attempt > 1:
+                self.store.put("retried", b"")
+
+    machine = machine_with(server=Retrying, faults=["kill"])
+    sweep = sweep_after(machine, [], {"write": {"value": 0}, "read": {}})
+    steps = [("begin", {"seed": 0, "calls": [write(1, fault=("kill", 0, 0))], "closing": {"read": {}}})]
+    sweep.learn(steps, replay(machine, steps))
+    assert sweep.run() is None
+    assert re.search(r"tried 2 of 2 faults .*no fault for \S*test_search.py:\d+,", sweep.summary())
+
+
+# -- the budget and the summary ---------------------------------------------------------------------------------------
+
+
+def counting_machine(**attributes):
+    histories = []
+
+    def judge(self, sent, results):
+        histories.append(repr(self.palm_history))
+        target(len(histories))
+        event("judged")
+
+    return machine_with(repeats={"write"}, judge=judge, **attributes), histories
+
+
+def test_sweep_makes_at_most_two_runs_for_each_example_and_says_what_it_left_out():
+    machine, histories = counting_machine()
+    summary = search(machine, max_examples=2)
+    tried, planned, left = map(int, re.search(r"(\d+) of (\d+) faults.* of 4 runs left out (\d+)", summary).groups())
+    assert len(histories) == 6
+    assert tried > 0 and tried + left == planned
+
+
+@pytest.mark.parametrize(
+    ("min_faults", "max_examples", "palm_sweep", "examples"),
+    [(2, 6, True, 3), (99, 6, True, 6), (2, 5, True, 5), (2, 6, False, 6)],
+)
+def test_large_sweep_replaces_half_of_the_default_examples(monkeypatch, min_faults, max_examples, palm_sweep, examples):
+    monkeypatch.setattr(driver, "DEFAULT_EXAMPLES", 6)
+    monkeypatch.setattr(driver, "MIN_FAULTS", min_faults)
+    machine = machine_with(repeats={"write"}, palm_sweep=palm_sweep, faults=["delay"])
+    assert f" in {examples} examples" in search(machine, max_examples=max_examples, stateful_step_count=1)
+
+
+@pytest.mark.parametrize(
+    ("attributes", "reason"),
+    [
+        ({"palm_sweep": False}, "palm_sweep is False"),
+        ({"faults": ["cut"]}, "the machine has none of the faults"),
+        ({"deploy": rule()(lambda self: None)}, "the machine has its own rules or steps (deploy)"),
+    ],
+)
+def test_summary_says_why_there_was_no_sweep(attributes, reason):
+    machine, histories = counting_machine(**attributes)
+    assert f"no sweep, because {reason}" in search(machine, max_examples=1)
+    assert len(histories) == 1
+
+
+def test_fault_that_assume_rejects_does_not_count_as_tried():
+    def judge(self, sent, results):
+        assume(not any(step.is_fault for step in self.sim.timeline.steps))
+
+    sweep = sweep_after(machine_with(judge=judge, faults=["kill"]), [], {"write": {"value": 0}, "read": {}})
+    assert sweep.run() is None
+    assert sweep.tried == 0 and "rejected by `assume`" in sweep.summary()
+
+
+def test_seed_determines_all_runs():
+    def runs(number):
+        machine, histories = counting_machine(faults=["delay"])
+        search(seed(number)(machine), max_examples=4, stateful_step_count=1, derandomize=False, database=None)
+        return histories
+
+    assert runs(1) == runs(1) != runs(2)
+
+
+# -- failures ---------------------------------------------------------------------------------------------------------
+
+
+def forbidding_seven(values=None, fail=pytest.fail, **attributes):
+    """Return a machine that fails if a call, other than the final ones, writes 7. It also lists its runs."""
+    runs = []
+
+    def judge(self, sent, results):
+        runs.append(self.palm_history)
+        note("a note")
+        if any(call.payload == {"value": 7} for call in self.palm_history[:-4]):
+            fail("seven")
+
+    value = st.sampled_from([0, 7]) if values is None else values
+    calls = {"write": st.fixed_dictionaries({"value": value}), "read": st.just({})}
+    return seed(0)(machine_with(**{"calls": calls, "judge": judge, "repeats": {"write"}, **attributes})), runs
+
+
+def test_report_and_recording_are_those_of_the_smallest_failure():
+    machine, _ = forbidding_seven()
+    error = failure_of(machine)
+    assert "calls=[(0, 'write', {'value': 7}, None)]" in code_of(error) and code_of(error).count("state.") == 2
+    assert "a note" in error.__notes__
+    assert len(Recording.latest.timeline.executions) == 5
+    with pytest.raises(pytest.fail.Exception, match="seven"):
+        given(st.none())(lambda _: exec(code_of(error), {"Machine": machine}))()
+
+
+def test_failure_is_not_shrunk_without_that_phase(capsys):
+    machine, runs = forbidding_seven()
+    error = failure_of(machine, phases=[Phase.generate])
+    assert repr(runs[-1]) == repr(runs[-2]) and code_of(error).count("state.begin") == 1
+    assert "shrinking" not in capsys.readouterr().out
+
+
+@pytest.fixture
+def saving(monkeypatch):
+    """Settings with a database."""
+    monkeypatch.setattr("hypothesis.core.global_force_seed", None)
+    return {"database": InMemoryExampleDatabase(), "derandomize": False}
+
+
+def test_saved_steps_run_first_until_they_pass(saving):
+    machine, runs = forbidding_seven(faults=())
+    code = code_of(failure_of(machine, **saving))
+    runs.clear()
+    assert code_of(failure_of(machine, phases=[Phase.reuse], **saving)) == code
+    assert len(runs) == 1
+    search(machine, phases=[Phase.generate], max_examples=1, **saving)
+    saved = SavedSteps(saving["database"], machine, {name: sample(one) for name, one in machine.calls.items()})
+    assert saved.load()
+    search(forbidding_seven(fail=str, faults=())[0], max_examples=1, **saving)
+    assert saved.load() is None
+
+
+def test_saved_steps_are_ignored_once_the_strategy_excludes_their_payload(saving):
+    def values(highest):  # the `repr` of the strategy does not show its argument
+        return st.integers(0, 1).map(lambda number: number * highest)
+
+    failure_of(forbidding_seven(values(7), faults=())[0], **saving)
+    search(forbidding_seven(values(6), faults=())[0], max_examples=2, **saving)
+
+
+def test_saved_entry_cannot_call_a_function(saving, tmp_path):
+    class Entry:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "made"),)
+
+    machine, _ = forbidding_seven(faults=())
+    failure_of(machine, phases=[Phase.generate], **saving)
+    for key in saving["database"].data:
+        saving["database"].data[key] = {pickle.dumps(Entry())}
+    search(machine, max_examples=1, **saving)
+    assert not (tmp_path / "made").exists()
+
+
+@pytest.mark.parametrize(("is_terminal", "silent_s"), [(True, 0), (True, 1e6), (False, 0)])
+def test_progress_is_shown_on_a_terminal_after_a_while(monkeypatch, capsys, is_terminal, silent_s):
+    monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
+    monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+    monkeypatch.setattr(progress, "SILENT_S", silent_s)
+    monkeypatch.setattr(progress, "INTERVAL_S", 0)
+    search(machine_with(), max_examples=1)
+    shown = capsys.readouterr().err
+    if is_terminal and not silent_s:
+        assert re.fullmatch(r"\nMachine: example 1\r.*the sweep has tried 0 of \d+ faults\r\x1b\[K", shown)
+    else:
+        assert shown == ""
