@@ -10,7 +10,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from typing import NamedTuple
 
 
@@ -25,7 +24,7 @@ _pending: dict[str, str] = {}
 """The first example of each text. `explore` repeats a test, and with it the test's notes."""
 _updated: dict[Hashable, str] = {}
 
-uncaptured: Callable[[], AbstractContextManager[bool]] = partial(nullcontext[bool], False)
+uncaptured: Callable[[], AbstractContextManager[bool]] = lambda: nullcontext(False)  # noqa: E731  # a default
 """Suspends pytest's capture of the output, and yields whether there was any. PALM's plugin sets it."""
 
 

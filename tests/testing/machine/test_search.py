@@ -77,6 +77,20 @@ def test_sweep_finds_a_late_write():
     assert faults_in(failure.steps) == ["pause"]
 
 
+def test_sweep_repeats_a_killed_call_that_palm_does_not():
+    """The lost call could otherwise have taken effect just after the final reads."""
+
+    class Coupon(servers.Kv):
+        def write(self, value: int) -> None:
+            if self.store.put_if_absent("used", b""):
+                super().write(value)
+
+    calls = {"write": st.just({"value": 1}), "read": st.just({})}
+    machine = machine_with(server=Coupon, calls=calls, faults=["kill"], palm_at_most_once=True)
+    failure = sweep_after(machine, [], {"write": {"value": 1}, "read": {}}).run()
+    assert str(failure.error).startswith("read() gave None")
+
+
 def checkout(approvals, unsafe):
     class Approvals:
         def __init__(self):

@@ -13,6 +13,7 @@ from functools import partial
 from math import ceil, inf
 from typing import Any, NamedTuple
 
+from palm.runtime.user_code.declarations.options import options_of
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.explain import location
 from palm.sim.timeline.model import RETURN
@@ -42,7 +43,7 @@ MAX_PAYLOADS = 150
 MAX_SHOWN_LINES = 3
 
 # If the limit leaves faults out, those with the highest rank go.
-KILL, CONFLICTING_DELAY, PAUSE, LATE_WRITE, OTHER_DELAY = 0, 2, 4, 6, 10
+KILL, RETRY, CONFLICTING_DELAY, PAUSE, LATE_WRITE, WRITE_AFTER_KILL, OTHER_DELAY = 0, 1, 2, 4, 6, 8, 10
 KNOWN_SITE = 5
 """Is added to the rank if another path of the function has faults at the same site."""
 
@@ -205,6 +206,8 @@ class Sweep:
                 rivals.append((CONFLICTING_DELAY if conflicts else OTHER_DELAY, (1, name, payload, None)))
             successors += [(0, name, payload, None) for payload in related.successors(name, payloads)]
 
+        after_kill = self._calls_after_kill(target, planned[-1], successors)
+
         def begin(fault: StepFault, *later: PlannedCall) -> Step:
             return _begin([*planned[:-1], (*planned[-1][:3], fault), *later], related.closing)
 
@@ -213,6 +216,8 @@ class Sweep:
             self._sites.add((target.function.name, site))
             if "kill" in self._kinds:
                 yield KILL + extra, [begin(("kill", 0, after))]
+                for rank, call in after_kill:
+                    yield rank + extra, [begin(("kill", 0, after), call)]
             if "pause" in self._kinds:
                 yield PAUSE + extra, [begin(("pause", PAUSE_S, before))]
                 for call in successors:
@@ -221,6 +226,15 @@ class Sweep:
                 wait, delay_s = self._overlap(target.moments[before][0].at_ns / NANOSECONDS - now_s)
                 for rank, call in rivals:
                     yield rank + extra, [begin(("delay", delay_s, before)), *wait, ("make_calls", {"calls": [call]})]
+
+    def _calls_after_kill(
+        self, target: Call, retry: PlannedCall, successors: list[PlannedCall]
+    ) -> list[tuple[int, PlannedCall]]:
+        """A call that PALM does not run again stays half done. That may show only in a read after another write."""
+        if not (self._machine.palm_at_most_once or options_of(target.function.signature.receiver).at_most_once):
+            return []
+        retries = [(RETRY, retry)] if target.function.name in self._free_payloads else []
+        return retries + [(WRITE_AFTER_KILL, call) for call in successors if repr(call) != repr(retry)]
 
     def _overlap(self, due_in_s: float) -> tuple[list[Step], float]:
         """Return the steps that wait until a write is due, and a delay of that write which outlasts them."""
