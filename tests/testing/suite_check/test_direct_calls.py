@@ -367,7 +367,7 @@ queue.conf.update(task_acks_late=True, task_always_eager=True, task_eager_propag
 def leased(name, when_taken, **options):
     @queue.task(name=name, bind=True, **options)
     def task(self):
-        finish() if claim() else when_taken(self)
+        return finish() if claim() else when_taken(self)
     return task
 
 def throw(error):
@@ -382,6 +382,8 @@ TASKS = [
     leased("automatic", lambda task: throw(KeyError()), autoretry_for=(KeyError,)),
     leased("endless", lambda task: task.retry(exc=KeyError()), max_retries=None),
     leased("gives_up", lambda task: task.request.retries or task.retry()),
+    leased("returns", lambda task: task.retry(throw=False)),
+    leased("returns_endlessly", lambda task: task.retry(exc=KeyError(), throw=False), max_retries=None),
     leased("requeues", lambda task: throw(Reject(requeue=True))),
     leased("rejects", lambda task: throw(Reject(requeue=False))),
     leased("other_retries", lambda task: subtask.apply(throw=False)),
@@ -403,6 +405,7 @@ def test_celery_task_has_lost_nothing_if_a_worker_would_run_it_again(tmp_path, p
     assert titles(checked) == [
         *(f"error: lost effect in {name}" for name in ("other_retries", "rejects")),
         *(f"question: lost effect in {name}" for name in ("automatic", "endless", "gives_up", "requeues")),
+        *(f"question: lost effect in {name}" for name in ("returns", "returns_endlessly")),
     ], checked
 
 

@@ -1,7 +1,7 @@
 """Runs a Celery task as a worker would, and tells whether it has asked to be run again.
 
-An eager task uses up its retries at once, and then raises its own exception or gives up. So only the signal
-`task_retry` shows that a worker would have tried again later.
+An eager task uses up its retries at once, and then raises its own exception or gives up. So only Celery's signals
+show that a worker would have tried again later.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ _RETRIED_IDS = ContextVar[list[str]]("palm.testing.retried_ids")
 
 def deliver(task: Any, options: dict[str, Any], /, *args: Any, **kwargs: Any) -> object:
     """Run the task with its handlers and retries. Raises Retry if it has asked for one, and has not returned since."""
-    import_module("celery.signals").task_retry.connect(_on_retry)
+    signals = import_module("celery.signals")
+    signals.task_retry.connect(_on_retry)
+    signals.task_success.connect(_on_success)
     retried_ids: list[str] = []
     _RETRIED_IDS.set(retried_ids)
     try:
@@ -46,6 +48,12 @@ def _on_retry(request: Any, reason: Any, **details: object) -> None:
     retried_ids.append(request.id)
     if retried_ids.count(request.id) > MAX_EAGER_RETRIES:
         reason.sig = None  # the signature that `apply` would run next
+
+
+def _on_success(sender: Any, result: object, **details: object) -> None:
+    """Celery counts `return self.retry(throw=False)` as a success, but still runs the retry."""
+    if isinstance(result, import_module("celery.exceptions").Retry):
+        _on_retry(sender.request, result)
 
 
 def _is_requeued(outcome: Any) -> bool:
