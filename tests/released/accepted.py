@@ -275,8 +275,20 @@ ASYNCPG_IS_REDIRECTED = Difference(
     "0.13.0 refused its connections in `palm reproduce` and `palm check`, although PostgreSQL is simulated there.",
     ("tests/check/test_setup.py::test_only_the_setup_may_connect_and_only_to_its_own_database[other_database]",),
 )
+INVALID_INPUT_IS_SAMPLED = Difference(
+    "up to three different refusals of an endpoint are replayed although they look like invalid input",
+    "0.14.0 replayed none, and so passed an application that oversold its last seat if it had cached the count.",
+    (
+        "tests/testing/suite_check/test_last_seat.py::test_refusal_is_overlapped_only_if_the_write_may_have_caused_it",
+        (
+            "tests/testing/suite_check/test_last_seat.py::"
+            "test_refusal_that_looks_like_invalid_input_is_counted_and_replayed_on_request"
+        ),
+    ),
+)
 
 ACCEPTED = (
+    INVALID_INPUT_IS_SAMPLED,
     ASYNCPG_IS_REDIRECTED,
     SQLITE_BELONGS_TO_ITS_THREAD,
     SCENARIO_TAKES_AN_ORDINARY_SERVICE,

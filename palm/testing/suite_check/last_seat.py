@@ -41,9 +41,7 @@ class LastSeats:
                 request.start = replace(request, copies=[], database=winner.database)
 
     def winner_before(self, request: Request) -> Request | None:
-        # A form or a GraphQL mutation is refused with a 200 or a redirect.
-        is_idle = not request.writes and not request.has_safe_method
-        if request.problem or request.status == 500 or not (request.is_refused or is_idle):
+        if request.problem or request.status == 500 or not request.may_be_refused:
             return None
         winner = self._winners.get(request.endpoint_key)
         if winner is None or winner.is_asgi != request.is_asgi:

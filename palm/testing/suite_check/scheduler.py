@@ -52,6 +52,8 @@ MAX_PAIRS = 3
 """How many different requests before it an endpoint is overlapped with."""
 MAX_REFUSALS = 8
 """How many of one test's refused requests to an endpoint are overlapped with the accepted one before them."""
+MAX_INVALID_SAMPLES = 3
+"""How many different refusals of an endpoint are replayed although they look like invalid input."""
 MAX_ATTEMPTS = 3
 """How many requests of one kind a process tries, if they cannot be replayed. Another test may have simpler mocks."""
 MAX_EARLY_FORKS = 5
@@ -202,12 +204,13 @@ class Scheduler:
         if request.writes and not request.copies:  # SQLite discards a timeout or Ctrl-C that arrives in its callback
             request.problem = request.problem or "copying its database was interrupted"
         winner = self._last_seats.winner_before(request)
-        if winner is not None and not self._replays_repeats and not may_depend_on(winner, request):
+        looks_invalid = winner is not None and not self._replays_repeats and not may_depend_on(winner, request)
+        if looks_invalid and not self._claim_sample(request):
             winner = None
             self._tally.invalid_requests += 1
         if winner is not None:
             with self._recorder.guarded(request):
-                self._plan_last_seat(winner, request)
+                self._plan_last_seat(winner, request, is_sample=looks_invalid)
         if request.writes and not request.problem:
             with self._recorder.guarded(request):
                 replay = self._plan_single(request)
@@ -282,8 +285,16 @@ class Scheduler:
                 reason = BUDGET_SPENT if is_spent else f"an endpoint has at most {MAX_PAIRS} pairs"
                 self._unchecked.append(self._result_for([previous, request], reason=reason))
 
-    def _plan_last_seat(self, winner: Request, loser: Request) -> None:
-        pair, claim = [winner, loser], (f"refused {loser.endpoint_key}", self._test)
+    def _claim_sample(self, refusal: Request) -> bool:
+        """Whether to replay what looks like invalid input. A variable that no hook sees may have caused the refusal."""
+        group = f"invalid {refusal.endpoint_key}"
+        if self._ledger.count_claims(group) >= MAX_INVALID_SAMPLES:
+            return False
+        return self._ledger.claim(group, f"{refusal.status} {refusal.response_checksum}")
+
+    def _plan_last_seat(self, winner: Request, loser: Request, *, is_sample: bool) -> None:
+        group = "sampled" if is_sample else "refused"  # samples must not use up the test's `MAX_REFUSALS`
+        pair, claim = [winner, loser], (f"{group} {loser.endpoint_key}", self._test)
         if is_repetition(winner, loser):
             pair = [winner, winner]  # which needs only one order
             if any(set(replay.requests) == {winner} for replay in self._pending):

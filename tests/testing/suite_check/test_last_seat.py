@@ -156,7 +156,7 @@ import pytest
 from hall import app, cache, redis, run
 from palm.testing.suite_check.scheduler import Scheduler
 
-Scheduler._plan_last_seat = lambda self, winner, loser: print("overlapped", loser.path)
+Scheduler._plan_last_seat = lambda self, winner, loser, is_sample: is_sample or print("overlapped", loser.path)
 
 def setup_module():
     for table in ("logins", "seats", "tallied", "tally"):
@@ -265,10 +265,61 @@ def test_race_is_found_although_the_refusal_ran_no_query(tmp_path):
     assert sorted(raced) == ["collection", "row", "variable"], checked
 
 
-def test_refusal_that_looks_like_invalid_input_is_counted_and_replayed_on_request(tmp_path):
+def test_race_is_found_although_the_refusal_looks_like_invalid_input(tmp_path):
     show = WITHOUT_A_QUERY.replace("409", "400")
     tests = WITHOUT_A_QUERY_TESTS.replace('"row", "collection", ', "").replace("db.commit()", "db.commit(), db.close()")
-    usual = check(tmp_path, show=show, test_show=tests)
-    nightly = check(tmp_path, "--palm-every-request")
-    assert usual.status == 0 and "\n1 refused request looked like invalid input" in usual.output, usual
-    assert nightly.status == 1 and "invalid input" not in nightly.output, nightly
+    checked = check(tmp_path, show=show, test_show=tests)
+    assert checked.status == 1 and "invalid input" not in checked.output, checked
+    assert re.search(r"error: .* in POST /variable/\S+ and POST", checked.output), checked
+
+
+SAMPLED = """
+import sqlite3
+from contextlib import closing
+
+import django.http, django.test, django.urls, fastapi.testclient, flask, httpx, pytest, webtest
+from django.conf import settings
+from palm.testing.suite_check.scheduler import Scheduler
+
+Scheduler._plan_single = Scheduler._plan_pair = lambda self, request: None
+Scheduler._plan_last_seat = lambda self, winner, loser, is_sample: print("overlapped", loser.path)
+
+def answer(status: int, text: str):
+    if status == 201:
+        with closing(sqlite3.connect("seats.db")) as db, db:
+            db.execute("CREATE TABLE IF NOT EXISTS seats (person)")
+            db.execute("INSERT INTO seats VALUES (1)")
+    return text, status
+
+def view(request, status, text):
+    return django.http.HttpResponse(answer(status, text)[0], status=status)
+
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
+urlpatterns = [django.urls.path("django/<int:status>/<text>", view)]
+wsgi, asgi = flask.Flask(__name__), fastapi.FastAPI()
+for name in "flask", "webtest", "httpx":
+    wsgi.post(f"/{name}/<int:status>/<text>")(answer)
+asgi.post("/asgi/{status}/{text}")(lambda status, text: fastapi.Response(*answer(int(status), text)))
+
+POST = {
+    "flask": wsgi.test_client().post,
+    "webtest": lambda path: webtest.TestApp(wsgi).post(path, status="*"),
+    "httpx": httpx.Client(transport=httpx.WSGITransport(wsgi), base_url="http://testserver").post,
+    "asgi": fastapi.testclient.TestClient(asgi).post,
+    "django": django.test.Client().post,
+}
+
+@pytest.mark.parametrize("refusal", ["400/a", "400/a", "422/a", "400/a", "400/b", "400/c"])
+@pytest.mark.parametrize("client", POST)
+def test_refused(client, refusal):
+    POST[client](f"/{client}/201/ok")
+    assert POST[client](f"/{client}/{refusal}").text == refusal[-1]
+"""
+
+
+def test_three_different_refusals_of_invalid_input_are_replayed_and_the_others_on_request(tmp_path):
+    usual = check(tmp_path, "-s", test_sampled=SAMPLED)
+    for client in "flask", "webtest", "httpx", "asgi", "django":
+        assert re.findall(rf"overlapped /{client}/(\S+)", usual.output) == ["400/a", "422/a", "400/b"], usual
+    assert "30 passed" in usual.output and "\n15 refused requests looked like invalid input" in usual.output, usual
+    assert check(tmp_path, "-s --palm-every-request").output.count("overlapped /") == 30

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import chain, islice
@@ -38,6 +39,17 @@ def add_to_body(request: Request, data: bytes) -> None:
         request.problem = f"its body is larger than {MAX_BODY_BYTES >> 20} MB"
 
 
+def add_to_response(request: Request, chunks: Iterable[object]) -> None:
+    for chunk in chunks:
+        if isinstance(chunk, bytes | bytearray):
+            request.response_checksum = zlib.crc32(chunk, request.response_checksum)
+
+
+def may_read_ahead(request: Request, headers: Iterable[tuple[str, str]]) -> bool:
+    """Whether a response may be a refusal, and is complete. The first chunk of a stream may wait for the test."""
+    return request.may_be_refused and any(name.lower() == "content-length" for name, _ in headers)
+
+
 class _RecordedInput(io.RawIOBase):
     """Records a body as the application reads it."""
 
@@ -68,7 +80,9 @@ class ResponseBody(Iterator[bytes]):
 
     def read_ahead(self, request: Request) -> None:
         """Produce the first chunk as part of the request. An application that is a generator begins only then."""
-        self._chunks = chain(list(islice(self._chunks, 1)), self._chunks)
+        first = list(islice(self._chunks, 1))
+        add_to_response(request, first)
+        self._chunks = chain(first, self._chunks)
         self._request = replace(request, copies=[])
 
     def __next__(self) -> bytes:

@@ -17,7 +17,13 @@ from palm.sim.libraries import flask, starlette, web
 from palm.sim.libraries.django import ninja
 from palm.sim.libraries.django import web as django
 from palm.sim.user_code.patching.imports import Hook
-from palm.testing.suite_check.recording.bodies import ResponseBody, add_to_body, record_input
+from palm.testing.suite_check.recording.bodies import (
+    ResponseBody,
+    add_to_body,
+    add_to_response,
+    may_read_ahead,
+    record_input,
+)
 from palm.testing.suite_check.recording.endpoints import Endpoints, view_name
 from palm.testing.suite_check.recording.recorder import Recorder
 from palm.testing.suite_check.recording.requests import Request
@@ -61,22 +67,24 @@ class Clients:
         __tracebackhide__ = True
         request = self._wsgi_request(app, environ)
         request.is_client_known = is_client_known
-        has_started = False
+        has_started = reads_ahead = False
 
         def start_and_record(status: str, *args: Any, **options: Any) -> Any:
-            nonlocal has_started
+            nonlocal has_started, reads_ahead
             has_started = True
             with self._recorder.guarded(request):
                 request.status = int(status[:3])
+                headers = args[0] if args and isinstance(args[0], list) else []  # an iterator would be used up
+                reads_ahead = may_read_ahead(request, headers)
             return start_response(status, *args, **options)
 
         with self._recorder.recording(request):
             body = call(environ, start_and_record)
             if has_started and not isinstance(body, Iterator):  # a test may look at the response that Django returns
-                self._watch_django_stream(request, body)
+                self._watch_body(request, body)
                 return body
             watched = ResponseBody(body, request, self._recorder)
-            if not has_started:
+            if reads_ahead or not has_started:
                 watched.read_ahead(request)
             return watched
 
@@ -95,6 +103,10 @@ class Clients:
                     request.status = int(response[1][:3])
                     if isinstance(response[0], Iterator):  # a buffered body is a list
                         response = ResponseBody(response[0], request, self._recorder), *response[1:]
+                    else:
+                        self._watch_body(request, response[0])
+                if isinstance(response[0], ResponseBody) and may_read_ahead(request, response[2]):
+                    response[0].read_ahead(request)
             return response
 
         module.run_wsgi_app = run_wsgi_app
@@ -129,6 +141,7 @@ class Clients:
         async def send_and_record(event: dict[str, Any]) -> None:
             if event["type"] == "http.response.start":
                 request.status = event["status"]
+            add_to_response(request, [event.get("body")])
             await send(event)
 
         with self._recorder.recording(request):
@@ -175,10 +188,16 @@ class Clients:
             request.app = copy.copy(request.app)  # the test may authenticate as another user for its next request
             if match := getattr(response, attribute).resolver_match:  # a middleware may have replaced it
                 request.route = django.route_of(match)
-            self._watch_django_stream(request, response)
+            self._watch_body(request, response)
 
-    def _watch_django_stream(self, request: Request, response: Any) -> None:
-        if getattr(response, "streaming", False) and not getattr(response, "is_async", False):
+    def _watch_body(self, request: Request, response: Any) -> None:
+        """Record a list of chunks, or a response of Django."""
+        is_streaming = getattr(response, "streaming", None)
+        if isinstance(response, list | tuple):
+            add_to_response(request, response)
+        elif is_streaming is False:
+            add_to_response(request, [getattr(response, "content", None)])
+        elif is_streaming and not getattr(response, "is_async", False):
             response.streaming_content = ResponseBody(response.streaming_content, request, self._recorder)
 
     @contextmanager

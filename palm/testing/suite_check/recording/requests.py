@@ -73,6 +73,7 @@ class Request:
         statements: The SQL that it has run.
         loaded_tables: The tables with rows that an SQLAlchemy session held when it began, and could read without SQL.
         has_used_cache: Whether it has used Redis or a cache.
+        response_checksum: Tells different bodies of the response apart. It may cover only the start of a stream.
         session_uses: The statements and call stacks with which it has used a table of sessions or tokens.
         has_lifespan: Whether the test has run the application's lifespan.
         database: A value that identifies the database of the writes.
@@ -109,6 +110,7 @@ class Request:
     statements: set[str] = field(default_factory=set)
     loaded_tables: set[str] = field(default_factory=set)
     has_used_cache: bool = False
+    response_checksum: int = 0
     start: Request | None = None
     delivery: Delivery | None = None
 
@@ -137,6 +139,11 @@ class Request:
     @property
     def is_refused(self) -> bool:
         return self.status >= 400
+
+    @property
+    def may_be_refused(self) -> bool:
+        """A form or a GraphQL mutation is refused with a 200 or a redirect."""
+        return self.is_refused or not (self.writes or self.has_safe_method)
 
     @property
     def kind(self) -> str:
