@@ -7,10 +7,12 @@ import _thread
 import asyncio
 import logging
 import sqlite3
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from importlib import import_module
 from types import SimpleNamespace
 
 import httpx
@@ -178,3 +180,73 @@ def test_thread_local_that_a_test_creates_before_its_simulation(is_per_thread, i
         return holder.db
 
     assert in_both_threads(get_connection) == [b"allowed", b"allowed" if is_per_thread else b"refused"]
+
+
+@pytest.mark.parametrize(
+    "hide", [lambda db: lambda: db, lambda db: lambda db=db: db, lambda db: (db for _ in range(2)).__next__]
+)
+def test_thread_local_connection_is_allowed_inside_a_function(hide):
+    def get_connection():
+        if not hasattr(local, "get"):
+            local.get = hide(sqlite3.connect(":memory:"))
+        return local.get()
+
+    assert in_both_threads(get_connection) == [b"allowed", b"allowed"]
+
+
+POOL = """
+import sqlite3
+{imports}
+
+class Pool:
+    def __init__(self):
+        self.kept = {{}}
+
+    def get(self, connect=lambda: sqlite3.connect(":memory:")):
+        if str({ident}) not in self.kept:
+            self.kept[str({ident})] = connect()
+        return self.kept[str({ident})]
+
+    def keep(self, db):
+        return self.kept.setdefault({ident}, db)
+"""
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda pool: pool.get(),
+        lambda pool: pool.get(lambda: sqlite3.connect(":memory:")),
+        lambda pool: pool.keep(sqlite3.connect(":memory:")),
+    ],
+)
+@pytest.mark.parametrize(
+    ("imports", "ident", "expected"),
+    [
+        ("import _thread", "_thread.get_ident()", b"allowed"),
+        ("from _thread import get_ident", "get_ident()", b"allowed"),
+        ("", "0", b"refused"),
+    ],
+)
+def test_library_may_keep_a_connection_for_each_low_level_id(tmp_path, monkeypatch, imports, ident, expected, use):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/thread_pool.py").write_text(POOL.format(imports=imports, ident=ident))
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    sys.modules.pop("thread_pool", None)
+
+    class Pooled(RegisteredServer):
+        def __init__(self):
+            self.pool, self.db = import_module("thread_pool").Pool(), sqlite3.connect(":memory:")
+            self.by_thread = {threading.get_ident(): self.db}
+            local.get_own = lambda: self.db
+            use(self.pool)
+
+        @function(concurrency=2)
+        def pooled(self, _):
+            return outcome_of(use(self.pool).execute, "SELECT 1")
+
+        async def own(self, _):
+            return outcome_of(self.db.execute, "SELECT 1")
+
+    with simulate(Pooled) as sim:
+        assert [sim.client().call(name, b"") for name in ("pooled.pooled", "pooled.own")] == [expected, b"refused"]

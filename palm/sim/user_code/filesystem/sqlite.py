@@ -31,9 +31,9 @@ from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.sim.user_code.filesystem.sqlite_clock import use_simulated_clock
 from palm.sim.user_code.filesystem.sqlite_threads import (
     ServerThread,
+    bind_to_opener,
     bind_to_threads,
     check_thread,
-    current_server_thread,
 )
 from palm.sim.user_code.patching.patches import Patches
 from palm.sim.user_code.unsupported.real_io import RealIO, watch_sqlite
@@ -89,7 +89,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
         connection._palm.has_file = bool(path)
         if options.get("check_same_thread", True):
-            connection._palm.opener = current_server_thread()
+            bind_to_opener(connection)
         connection._palm.is_temporary = bool(name_in_run_folder(path)) or file_backups.is_restored(path)
         return connection
 
@@ -164,6 +164,8 @@ class _State:
         self.is_temporary = False
         self.opener: ServerThread | None = None
         """The thread to which the connection is bound, if any."""
+        self.opening_packages: set[str] = set()
+        """The libraries that were on that thread's stack when it opened the connection."""
         self.is_reported = False
         """Whether the statement that is running has been reported as an effect."""
         self.has_read = False
