@@ -1,7 +1,7 @@
 """Imports each public name, and the clients' code for tasks and named jobs, on first use.
 
 A script that only makes calls needs about half of PALM's modules. The clients write `on_demand.Task` even in
-annotations, so that `typing.get_type_hints` can resolve them. `palm.public` imports everything at once, for the
+annotations, so that `typing.get_type_hints` can resolve them. `palm.eager` imports everything at once, for the
 processes that must not import PALM's code later: servers, the gateway, simulations and test suites.
 """
 
@@ -108,11 +108,21 @@ os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.releas
 
 def public_value(name: str) -> Any:
     """Return the value of a name in `palm.__all__`."""
-    if _MAY_BE_PATCHED and "palm.public" not in sys.modules:
-        _import("palm.public")
+    may_be_patched = _MAY_BE_PATCHED or "django" in sys.modules  # `manage.py test` imports the models before unittest
+    if may_be_patched and "palm.eager" not in sys.modules:
+        _import("palm.eager")
     if name in _MODULE_OF:
         return getattr(sys.modules[__name__], name)
     return getattr(import_module("palm.errors"), name)
+
+
+def load_tasks() -> None:
+    """Load the code for tasks now. An import can fail later: after `setuid`, or in a `__del__` at exit."""
+    if "palm.journal.urls" not in sys.modules:
+        _import("palm.journal.urls")
+    names = [name for name, module in _MODULE_OF.items() if module.startswith("palm.tasks.")]
+    for name in (*names, "user_transaction"):
+        getattr(sys.modules[__name__], name)
 
 
 def _import(module: str) -> ModuleType:

@@ -3,7 +3,7 @@
 Importing this module loads everything that `palm.on_demand` would load later.
 """
 
-import palm.tasks.user_transaction  # noqa: F401  # only the clients' methods use it
+import palm.eager  # noqa: F401  # it includes modules without a public name
 from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client

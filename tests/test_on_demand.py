@@ -47,7 +47,7 @@ def test_names_are_those_that_type_checkers_see() -> None:
     assert all(getattr(palm, name) is getattr(palm.public, name) for name in palm.__all__)
 
 
-@pytest.mark.parametrize("module", ["palm.cli.run", "palm.scenario.run.simulation"])
+@pytest.mark.parametrize("module", ["palm.eager", "palm.cli.run", "palm.scenario.run.simulation"])
 def test_servers_and_simulations_leave_nothing_to_load_later(module: str) -> None:
     """A server's files may be upgraded while it runs, and a simulation patches the modules that an import uses."""
     assert output_of(f"import {module}", LOAD_THE_REST) == ""
@@ -103,7 +103,7 @@ def test_modules_do_not_keep_the_date_classes_that_a_test_has_patched_in() -> No
     assert output_of(program) == "[]"
 
 
-@pytest.mark.parametrize("library", ["unittest", "pytest"])
+@pytest.mark.parametrize("library", ["unittest", "pytest", "django"])
 def test_first_name_leaves_nothing_to_load_under_the_patches_of_a_test(library: str) -> None:
     """After a test had used `palm.Files` under pyfakefs, every job of the later tests failed."""
     assert output_of(f"import {library}", "palm.Client", LOAD_THE_REST) == ""
@@ -202,6 +202,30 @@ def test_first_task_can_be_enqueued_at_exit(tmp_path) -> None:
     """
     with cluster() as made:
         assert output_of(f"ENDPOINT = {made.endpoint!r}", program) == "last Files"
+
+
+@pytest.mark.parametrize(
+    "client", ["palm.Client(ENDPOINT, journal=os.environ.pop('PALM_JOURNAL'))", "palm.Client(ENDPOINT)"]
+)
+def test_client_with_a_journal_uses_tasks_after_palms_files_have_become_unreadable(
+    client, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setenv("PALM_JOURNAL", str(tmp_path / "journal.db"))
+    program = f"""
+        import os
+        client = {client}
+        for name, module in list(sys.modules.items()):
+            if name.startswith("palm"):
+                vars(module).get("__path__", []).clear()
+        client.enqueue("shop.bill", {{"order": 1}}, id="first")
+        print(client.task("first").id, len(client.tasks()), client.schedules())
+    """
+    with cluster() as made:
+        assert output_of(f"ENDPOINT = {made.endpoint!r}", program) == "first 1 []"
+
+
+def test_command_line_does_not_import_the_module_that_imports_it() -> None:
+    assert "palm.public" not in output_of("import palm.cli.run", LOADED).split()
 
 
 @pytest.mark.long
