@@ -183,3 +183,40 @@ def test_own_loggers_get_the_current_message_and_any_extra_fields(tmp_path: Path
             assert event["extra"]["order"] == {"id": 7} and len(event["extra"]) == 10
         else:
             assert "extra" not in event
+
+
+ODD_RECORDS = """\
+import logging, threading
+import palm
+
+class Unprintable:
+    def __str__(self):
+        raise RuntimeError
+
+VALUES = [None, True, -1e30, float("nan"), "text", b"\\xff", (1, 2, 3), {(1,): 2}, Unprintable(), threading.Lock()]
+NAMES = {*vars(logging.makeLogRecord({})), "palm_job", "palm_sequence", "palm_trace", "palm_task", "palm_thrown"}
+
+class Shop(palm.RegisteredServer):
+    def plain(self, label: str) -> list[str]:
+        sent = []
+        for name in NAMES - {"levelno"}:  # `logging` itself compares that
+            for index, value in enumerate(VALUES):
+                sent.append(f"{label} {name} {index}")
+                fields = {"msg": "odd", "levelno": logging.WARNING, "case": sent[-1], name: value}
+                logging.getLogger("shop").handle(logging.makeLogRecord(fields))
+        logging.warning(f"end of {label}")
+        return sent
+
+    @palm.function(process=True)
+    def child(self, label: str) -> list[str]:
+        return self.plain(label)
+"""
+
+
+def test_no_value_of_an_attribute_loses_a_record(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(ODD_RECORDS)
+    with forking_cluster() as real_cluster, Client(real_cluster.endpoint) as client:
+        server = real_cluster.serve("--json-logs", "--log-extra", script=str(tmp_path / "shop.py"))
+        sent = [case for name in ("plain", "child") for case in client.call(f"shop.{name}", name, returns=list[str])]
+        server.wait_for("end of child")
+        assert [event["extra"]["case"] for event in events(server.output) if "extra" in event] == sent

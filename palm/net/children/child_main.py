@@ -37,8 +37,9 @@ from palm.net.system import forks
 from palm.net.threads.own_threads import mark_own_thread
 from palm.ports.child import Notice
 from palm.runtime.children.server import ChildServer, is_question
-from palm.runtime.logs.extras import extras_of, text_of
+from palm.runtime.logs.extras import text_of
 from palm.runtime.logs.logged_exception import exception_of
+from palm.runtime.logs.repair import with_repair
 from palm.runtime.logs.ring import log_to_parent, restore_logging
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of
@@ -349,20 +350,25 @@ class _ParentLogHandler(QueueHandler):
         super().__init__(channel)  # type: ignore[arg-type]  # only used by `enqueue`
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
+        return with_repair(self._prepare, record)
+
+    def _prepare(self, record: logging.LogRecord) -> logging.LogRecord:
         exception = exception_of(record)  # read the exception before `prepare` converts it to text
         add_log_fields(record)  # the parent does not know the current message
         prepared: logging.LogRecord = super().prepare(record)
-        prepared.__dict__ |= {name: _picklable(value) for name, value in extras_of(record).items()}
         prepared.__dict__["palm_thrown"] = exception
         return prepared
 
     def enqueue(self, record: logging.LogRecord) -> None:
         channel: Any = self.queue
+        record.__dict__ |= {name: _picklable(value) for name, value in vars(record).items()}
         channel.send_event("logged", record)
 
 
 def _picklable(value: object) -> object:
     """Return the value, or its text if it would not reach the parent."""
+    if value is None or type(value) in (str, int, float):
+        return value
     try:
         pickle.loads(pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
     except Exception:  # a user's class may raise anything
@@ -373,7 +379,7 @@ def _picklable(value: object) -> object:
 class _HandledLogHandler(_ParentLogHandler):
     """Sends the parent a record that this process's own handlers deal with, for the instance's log buffer only."""
 
-    def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
+    def _prepare(self, record: logging.LogRecord) -> logging.LogRecord:
         # Leave out the user's extra attributes, which may not be picklable.
         fields = {name: value for name, value in vars(record).items() if name.startswith("palm_")}
         fields |= {"name": record.name, "levelno": record.levelno, "created": record.created}

@@ -457,7 +457,7 @@ class PooledChild:
     def on_logged(self, record: logging.LogRecord) -> None:
         token = RING.set(self._pool.log_buffer)
         try:
-            logger = logging.getLogger(record.name)
+            logger = logging.getLogger(record.name if isinstance(record.name, str) else None)
             if hasattr(record, "palm_is_handled"):
                 store_record(record)
             elif logger.isEnabledFor(record.levelno):

@@ -14,6 +14,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from palm.runtime.logs.extras import text_of
+from palm.runtime.logs.repair import with_repair
+
 MAX_LINES = 1_000
 MAX_TEXT_LENGTH = 4_096
 """The maximum length of a stored log message, in characters. Longer messages are truncated."""
@@ -63,26 +66,27 @@ class _RingHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         ring = RING.get()
-        if ring is None:
-            return
-        try:
-            text = record.getMessage()
-        except Exception:  # a bad format string, which the other log handlers report
-            text = str(record.msg)
-        fields: dict[str, Any] = record.__dict__
-        if record.exc_text and "palm_thrown" in fields:
-            text += f"\n{record.exc_text}"
-        ring.add(
-            LogLine(
-                int(record.created * 1000),
-                record.levelno,
-                record.name,
-                text,
-                str(fields.get("palm_job", "")),
-                int(fields.get("palm_sequence", -1)),
-                str(fields.get("palm_trace", "")),
-            )
-        )
+        if ring is not None:
+            ring.add(with_repair(_line_of, record))
+
+
+def _line_of(record: logging.LogRecord) -> LogLine:
+    try:
+        text = record.getMessage()
+    except Exception:  # a bad format string, which the other log handlers report
+        text = str(record.msg)
+    fields: dict[str, Any] = record.__dict__
+    if record.exc_text and "palm_thrown" in fields:
+        text += f"\n{record.exc_text}"
+    return LogLine(
+        int(record.created * 1000.0),
+        record.levelno,
+        text_of(record.name),
+        text,
+        text_of(fields.get("palm_job", "")),
+        int(fields.get("palm_sequence", -1)),
+        text_of(fields.get("palm_trace", "")),
+    )
 
 
 _HANDLER = _RingHandler()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from palm.core.message import Batch
+from palm.runtime.logs.extras import text_of
 from palm.runtime.user_code.envelope import CURRENT
 from palm.wire.metadata import metadata_of
 
@@ -39,7 +40,7 @@ def add_log_fields(record: logging.LogRecord) -> None:
 
     PALM's own records are left alone, because they may be about another message.
     """
-    if record.name.partition(".")[0] != "palm":
+    if text_of(record.name).partition(".")[0] != "palm":
         for name, value in log_fields().items():
             vars(record).setdefault(f"palm_{name}", value)
 
