@@ -41,11 +41,12 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _report(result: Restart) -> None:
-    outcome = (
-        f"replaced by {result.new.peer}"
-        if result.new is not None
-        else f"not replaced, so the restart stops: {result.error}"
-    )
+    if result.new is not None:
+        outcome = f"replaced by {result.new.peer}"
+    elif result.error:
+        outcome = f"not replaced, so the restart stops: {result.error}"
+    else:
+        outcome = "had already exited"
     print_notice("restart", f"{result.old.server} {result.old.peer} on {result.old.host}: {outcome}")
 
 

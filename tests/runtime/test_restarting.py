@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -76,3 +77,55 @@ def test_nothing_is_replaced_if_one_instance_cannot_be() -> None:
         with pytest.raises(BadRequest, match="older release"):
             rollout.run()
         assert not rollout.asked
+
+
+def supervised(sim, *, start_s: float = 0.01):
+    """Play a supervisor whose workers exit as soon as they are asked, and start again after `start_s`."""
+
+    def obey(name, request) -> None:
+        sim.at(sim.now + 0.001, lambda: sim.drain(name))
+        sim.at(sim.now + 1 + start_s, lambda: sim.restart(name))
+
+    sim.run(1)
+    for name in "shop[0]", "shop[1]":
+        serving = sim.instance(name).serving
+        serving._on_restart = partial(obey, name)
+        serving.publish_restart_status(RestartStatus("possible"))
+    sim.run(0.2)
+
+
+def restart_on_one_host(client, prefix: str = ""):
+    """Each simulated instance reports its own name as its host, so this hides the difference."""
+
+    async def run(engine):
+        listed = engine.instances
+
+        async def on_one_host(*server):
+            return [replace(instance, host="one") for instance in await listed(*server)]
+
+        engine.instances = on_one_host
+        return await restart(engine, "shop", prefix, 10**9, lambda result: None)
+
+    return client.operate(run)
+
+
+@pytest.mark.parametrize("crashed", ["shop[0]", "shop[1]"])
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_worker_that_crashed_before_the_request_needs_no_second_successor(crashed, is_alone) -> None:
+    with simulate(Shop, name="shop", instances=2, seed=1) as sim:
+        supervised(sim)
+        dead = sim.instance(crashed).serving.host.transport.peer
+        sim.restart(crashed)
+        supervised(sim)
+        results = restart_on_one_host(sim.client(), dead if is_alone else "")
+        assert sim.now < 20
+    assert [result.old.peer for result in results if result.new is None] == [dead]
+    assert [result.error for result in results] == (["it had already exited (see `palm ps`)"] if is_alone else [""] * 3)
+
+
+def test_worker_that_obeys_and_exits_between_two_polls_is_awaited(monkeypatch) -> None:
+    monkeypatch.setattr("palm.runtime.client.restarting.POLL_INTERVAL_NS", 3 * 10**9)
+    with simulate(Shop, name="shop", instances=2, seed=1) as sim:
+        supervised(sim, start_s=20)
+        results = restart_on_one_host(sim.client())
+        assert [result.new is not None for result in results] == [True, True] and sim.now > 40

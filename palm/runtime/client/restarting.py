@@ -29,7 +29,10 @@ the extra time is used to stop the replacement.
 
 
 class Restart(NamedTuple):
-    """The result of restarting the instance `old`: either its replacement `new`, or an `error` message."""
+    """The result of restarting the instance `old`: either its replacement `new`, or an `error` message.
+
+    It has neither if `old` was dead before the request.
+    """
 
     old: Instance
     new: Instance | None = None
@@ -59,7 +62,10 @@ async def restart(
     # The leader goes last, so that there is only one election.
     for instance in sorted(chosen, key=lambda other: (other.term, other.started_ms, other.peer)):
         excluded = {other.peer for other in chosen} | {other.new.peer for other in done if other.new is not None}
-        done.append(await _restart_instance(engine, instance, leave, excluded))
+        result = await _restart_instance(engine, instance, leave, excluded)
+        if len(chosen) == 1 and result == Restart(instance):  # nothing else will be restarted in its place
+            result = Restart(instance, error="it had already exited (see `palm ps`)")
+        done.append(result)
         on_done(done[-1])
         if done[-1].error:
             break
@@ -85,6 +91,7 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
     started_at = host.now()
     until = started_at + leave.start_timeout_ms * 1_000_000 + EXIT_TIMEOUT_NS
     earlier: set[Peer] | None = None
+    was_asked = False
     problem = "the registry is unavailable"
     while host.now() < until:
         engine.connect_to_all(old.server)
@@ -99,16 +106,26 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
             if current is None:
                 if new:
                     return Restart(old, max(new, key=lambda other: other.started_ms))
+                # A crashed worker stays registered until its lease ends, by when its successor may be long in place.
+                if not was_asked and any(_may_succeed(old, other) for other in instances.values()):
+                    return Restart(old)
                 problem = "it has exited, and no replacement has appeared"
             elif current.draining:
                 problem = "it is still draining"
             elif status is None or status.request != leave.restart:
                 if host.now() - started_at > ANSWER_TIMEOUT_NS:
                     return Restart(old, error="it does not answer (see `palm ps`)")
-                host.transport.send(old.peer, (encode_control(leave),))
+                # Only the link tells a dead worker from one that obeys and exits between two polls.
+                if host.transport.link_state(old.peer) in ("up", "moving"):
+                    host.transport.send(old.peer, (encode_control(leave),))
+                    was_asked = True
             elif status.state == "failed":
                 return Restart(old, error=status.detail)
             else:
                 problem = "its replacement is still starting"
         await host.sleep(POLL_INTERVAL_NS)
     return Restart(old, error=f"gave up after {(until - started_at) / 1e9:g} s: {problem}")
+
+
+def _may_succeed(old: Instance, other: Instance) -> bool:
+    return other.host == old.host and other.started_ms > old.started_ms
