@@ -100,7 +100,7 @@ def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
     def batches() -> Iterator[set[tuple[watchfiles.Change, str]]]:
         try:
             yield from watch(*roots, watch_filter=lambda change, path: is_source(path))
-        except OSError:
+        except (OSError, RuntimeError):  # watchfiles raises the latter if it polls, as on WSL
             # A recursive watch stops at the first unreadable folder, such as a database's, even if told to ignore it.
             folders = _readable_folders(roots, is_skipped)
             for changes in watch(*folders, watch_filter=None, recursive=False):

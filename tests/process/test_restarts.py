@@ -388,7 +388,9 @@ asyncio.run(main())
 """
 
 
-def test_reload_notices_changes_beside_an_unreadable_folder() -> None:
+@pytest.mark.parametrize("polls", ["false", "true"])
+def test_reload_notices_changes_beside_an_unreadable_folder(polls: str, monkeypatch) -> None:
+    monkeypatch.setenv("WATCHFILES_FORCE_POLLING", polls)
     with tempfile.TemporaryDirectory() as folder:  # another user cannot reach `tmp_path`
         subprocess.run([sys.executable, "-c", EDITS_BESIDE_AN_UNREADABLE_FOLDER], cwd=folder, check=True, timeout=60)
 
