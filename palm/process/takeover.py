@@ -80,6 +80,7 @@ class Takeover:
         if error_text := await successor.try_as_replacement(request, options.name, options.drain_s):
             atexit.unregister(self._at_exit)
             self._successor = None
+            await successor.orphans_reported.wait()
             return error_text
         successor.channel.stop_listening()  # leave further messages for the supervisor to read
         self._dev_registry.detach()

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
+import sys
+import threading
 from pathlib import Path
 
 import pytest
 
 import palm
+from palm.process.launch import Launch
+from palm.process.worker import Worker
 from tests.support.cluster import is_alive
 from tests.support.forking_cluster import forking_cluster
 
@@ -46,3 +51,17 @@ def test_only_the_subprocesses_that_outlive_the_worker_are_logged(tmp_path: Path
             assert is_alive(orphan) and not is_alive(contained)
         finally:
             os.kill(orphan, signal.SIGKILL)
+
+
+def test_exit_is_known_before_the_report_on_orphans_has_ended(monkeypatch) -> None:
+    may_report = threading.Event()
+    monkeypatch.setattr("palm.process.worker.warn_of_orphans", lambda pid: may_report.wait(60))
+
+    async def main() -> None:
+        worker = Worker.start(Launch((sys.executable, "-IS", "-c", ""), "", {}))
+        assert await asyncio.wait_for(worker.wait_for_exit(), 30) == 0
+        assert not worker.orphans_reported.is_set()
+        may_report.set()
+        await worker.orphans_reported.wait()
+
+    asyncio.run(main())
