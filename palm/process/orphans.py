@@ -10,6 +10,7 @@ import os
 import time
 from contextlib import suppress
 
+from palm.core.text.printable import printable
 from palm.process.terminal import say
 
 GRACE_S = 1.0
@@ -52,5 +53,5 @@ def _members_of(group: int) -> list[str]:
         with suppress(psutil.Error, OSError):  # it has just exited
             if os.getpgid(pid) == group and (process := psutil.Process(pid)).status() != psutil.STATUS_ZOMBIE:
                 command = process.name().partition(" ")[0]  # a process can put its arguments into its title
-                members.append(f"pid {pid} ({command})")
+                members.append(f"pid {pid} ({printable(command)})")
     return members

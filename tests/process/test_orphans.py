@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -13,6 +15,7 @@ import pytest
 
 import palm
 from palm.process.launch import Launch
+from palm.process.orphans import warn_of_orphans
 from palm.process.worker import Worker
 from tests.support.cluster import is_alive
 from tests.support.forking_cluster import forking_cluster
@@ -65,3 +68,15 @@ def test_exit_is_known_before_the_report_on_orphans_has_ended(monkeypatch) -> No
         await worker.orphans_reported.wait()
 
     asyncio.run(main())
+
+
+def test_name_of_an_orphan_cannot_split_its_line(tmp_path: Path, monkeypatch) -> None:
+    lines, program = [], tmp_path / "a\nb\u202e"
+    program.symlink_to(shutil.which("sh"))
+    monkeypatch.setattr("palm.process.orphans.GRACE_S", 0)
+    monkeypatch.setattr("palm.process.orphans.say", lambda text, level: lines.append(text))
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([program, "-c", "echo; read line"], start_new_session=True, **pipes) as orphan:
+        orphan.stdout.readline()
+        warn_of_orphans(orphan.pid)
+    assert rf"pid {orphan.pid} (a\nb\u202e)" in lines[0]
