@@ -11,8 +11,8 @@ from typing import Any, cast
 
 import fakeredis
 from fakeredis._helpers import SimpleError, SimpleString
-from fakeredis._socket import FakeSocket
 
+from palm.sim.services.redis_watch import CorrectedSocket
 from palm.sim.services.service import Client, ServiceRequest
 from palm.sim.services.service_process import ServiceProcess
 from palm.sim.user_code import direct_writes
@@ -62,6 +62,11 @@ class RedisServer:
         process = weakref.proxy(self.process)
 
         class Connection(fakeredis.FakeRedisConnection):
+            def _connect(self) -> Any:
+                socket = super()._connect()
+                socket.__class__ = CorrectedSocket  # fakeredis has no option for the class
+                return socket
+
             def send_packed_command(self, command: Any, *args: Any, **kwargs: Any) -> None:
                 names = {words[0].upper() for words in iter(partial(_pop_command, bytearray().join(command)), None)}
                 if names.difference(_READS, _HANDSHAKE):
@@ -170,7 +175,7 @@ class _Session:
 
 
 def _open_socket(data: fakeredis.FakeServer, database: int, on_response: Callable[[Any], None]) -> Any:
-    socket = cast(Any, FakeSocket(data, db=database, client_class=fakeredis.FakeRedis, lua_modules=None))
+    socket = cast(Any, CorrectedSocket(data, db=database, client_class=fakeredis.FakeRedis, lua_modules=None))
     socket.put_response = on_response
     socket._decode_result = lambda result: result
     return socket
