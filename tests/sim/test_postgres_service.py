@@ -268,6 +268,29 @@ def test_an_idle_transaction_is_ended_by_its_timeout(sim):
     assert isinstance(error, psycopg.errors.IdleInTransactionSessionTimeout) and query(sim, BALANCE) == 0
 
 
+def test_an_idle_session_is_ended_by_its_timeout(sim):
+    def idle(statement, *pauses, **options):
+        def body(url):
+            with psycopg.connect(url, autocommit=True, **options) as db:
+                db.execute(statement)
+                for pause in pauses:
+                    time.sleep(pause)
+                    db.execute("SELECT 1")
+
+        return body
+
+    option = "-c idle_session_timeout=20s"
+    ended = run(sim, idle("SET idle_session_timeout = '20s'", 21), idle("SELECT 1", 19, 21, options=option))
+    assert [type(error) for error in ended] == [psycopg.errors.IdleSessionTimeout] * 2
+    spared = run(
+        sim,
+        idle("SELECT pg_sleep(21)", 19, 19, options=option),
+        idle("BEGIN", 21, options=option),
+        idle("SET idle_session_timeout = 0", 21, options=option),
+    )
+    assert spared == [None] * 3
+
+
 def test_notifications_reach_each_driver(sim):
     def with_psycopg(url):
         with psycopg.connect(url, autocommit=True) as db:
