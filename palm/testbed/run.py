@@ -222,7 +222,8 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
         clock.limit_ns,
         max(last_check_deadline(scenario, active), min(recovery_deadline(active), real_clock.now + SETTLE_NS)),
     )
-    if scenario.world.env.get(JOURNAL):  # tasks get as long as in the simulator
+    # Tasks, and threads that retry a request to a service, get as long as in the simulator.
+    if scenario.world.env.get(JOURNAL) or scenario.world.services:
         await asyncio.sleep(max(0, until - real_clock.now) / NANOSECONDS)
     while real_clock.now < until and not await _has_settled(scenario, testbed, script):
         await asyncio.sleep(CHECK_INTERVAL_S)
