@@ -5,7 +5,7 @@ Once a step has been read, such an end starts with `SERVICE_PREFIX`, so that not
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -21,6 +21,11 @@ from palm.sim.rules import SERVICE_PREFIX, Ends
 NOTE = (
     "`*` does not include services, and `cut` is the only link fault that affects one: to partition a host from a "
     "service, name the service in a `cut`; to delay its requests, use `service.slow`"
+)
+HTTP_NOTE = (
+    "an HTTP fake closes each connection, so a request that times out while connecting through a cut never arrives, "
+    "though in production it may arrive on a pooled connection: to test that repeating a request is safe, cut only "
+    "the replies, as in `{service} -> {host}`"
 )
 
 
@@ -50,9 +55,21 @@ def services_in(link: Ends) -> list[str]:
 
 
 def notes_on_services(scenario: Scenario) -> list[str]:
-    """Return `NOTE` if it concerns a step that the scenario's author has written."""
+    """Return the notes that concern the steps that the scenario's author has written."""
     written = [step.action for step in scenario.script if not step.random_faults]
-    return [NOTE] if scenario.world.services and any(map(leaves_services_out, written)) else []
+    services = scenario.world.services
+    notes = [NOTE] if services and any(map(leaves_services_out, written)) else []
+    return notes + notes_on_http_cuts(written, [name for name in services if services[name].kind == "HTTP"])
+
+
+def notes_on_http_cuts(actions: Iterable[Action], http_services: Container[str]) -> list[str]:
+    """Return `HTTP_NOTE` for the first action, if any, that cuts the way to one of the named services."""
+    for link in (action.link for action in actions if isinstance(action, Cut)):
+        for name in services_in(link):
+            is_destination = link.dst == SERVICE_PREFIX + name
+            if name in http_services and (link.both or is_destination):
+                return [HTTP_NOTE.format(service=name, host=link.src if is_destination else link.dst)]
+    return []
 
 
 def leaves_services_out(action: Action) -> bool:

@@ -132,9 +132,7 @@ class Connection:
         """Reset both ends and discard buffered data. Does nothing if the connection is already closed."""
         self.task.cancel()
         for writer in self._writers:
-            if not writer.is_closing():
-                writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                writer.transport.abort()
+            send_reset(writer)
 
     async def _run(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         try:
@@ -204,3 +202,10 @@ class Connection:
 
     def _lag_s(self, direction: Direction) -> float:
         return self._proxy.lag_s if direction is self.to_client else 0.0
+
+
+def send_reset(writer: asyncio.StreamWriter) -> None:
+    """End a connection with a TCP reset, unless it is already closed."""
+    if not writer.is_closing():
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.transport.abort()

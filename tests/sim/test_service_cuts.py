@@ -18,12 +18,12 @@ import pytest
 import redis
 import redis.asyncio
 import requests
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm import RegisteredServer
 from palm.errors import BadRequest
-from palm.scenario.service_links import NOTE
+from palm.scenario.service_links import HTTP_NOTE, NOTE
 from palm.testing import Simulation
 from palm.testing.notes import take_notes
 
@@ -332,3 +332,125 @@ def test_process_that_dies_while_connecting_writes_nothing_after_the_heal(write)
         sim.at(2, lambda: sim.crash("holder[0]"))
         sim.run(4)
     assert (ended, count_writes()) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    ("link", "has_note"), [("holder[0] <-> bank", True), (f"{BANK} <-> holder[0]", True), ("bank -> holder[0]", False)]
+)
+def test_note_advises_cutting_only_the_replies_of_an_http_fake(link, has_note):
+    with Simulation() as sim:
+        declare(sim, "bank:80")
+        start(sim, later(lambda: httpx.post(BANK, timeout=1)))
+        sim.cut(link)
+        sim.run(3)
+    assert take_notes() == [HTTP_NOTE.format(service="bank:80", host="holder[0]")] * has_note
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from(list(LINKS)), st.integers(1, 4), st.integers(1, 3)), max_size=3))
+@example([("cache:6379 -> *", 2, 2), ("holder[0] <-> cache:6379", 3, 3)])
+def test_restart_ends_a_session_at_once_and_its_reset_waits_for_the_way_to_the_client(cuts):
+    def listen():
+        connection = redis.Connection(host="cache", socket_timeout=None)
+        connection.send_command("BLPOP", "queue", 0)
+        if not connection.can_read(timeout=2.7):  # the service is up again by then
+            connection.send_command("INCR", "writes")
+        connection.read_response()
+
+    reset_at = 2.5
+    for link, begin, seconds in sorted(cuts, key=lambda cut: cut[1]):
+        if "replies" in LINKS[link] and begin <= reset_at:
+            reset_at = max(reset_at, begin + seconds)
+
+    with Simulation(seed=1) as sim:
+        cache = sim.redis(CACHE)
+        ended = start(sim, listen)
+        for link, begin, seconds in cuts:
+            sim.at(begin, lambda link=link, seconds=seconds: sim.cut(link, seconds))
+        sim.at(2.5, lambda: sim.service_down(CACHE, 0.1))
+        sim.run(2.65)
+        cache.rpush("queue", "item")
+        sim.run(6)
+        assert (cache.llen("queue"), cache.get("writes")) == (1, None)
+    take_notes()
+    assert isinstance(ended[0], redis.ConnectionError)
+    assert ended[1] == pytest.approx(reset_at, abs=0.01)
+
+
+@pytest.mark.parametrize("library", ["redis", "httpx-async", "smtplib", "psycopg", "asyncpg"])
+@pytest.mark.parametrize(
+    ("link", "down_s", "writes"), [("holder[0] <-> {}", 2, 1), ("holder[0] <-> {}", 9, 0), ("{} -> holder[0]", 2, 0)]
+)
+def test_refusal_does_not_cross_a_cut(library, link, down_s, writes):
+    name, write, _ = LIBRARIES[library]
+    with Simulation(seed=1) as sim:
+        count_writes = declare(sim, name)
+        ended = start(sim, later(write, 60))
+        sim.cut(link.format(name), seconds=4)
+        sim.service_down(name, down_s)
+        sim.run(5)
+        assert count_writes() == writes
+    assert isinstance(ended[0], Exception) == (not writes)
+    assert ended[1] == pytest.approx(4, abs=0.2)
+
+
+def acquire_lock():
+    with psycopg.connect(DATABASE) as db:
+        db.execute("SELECT pg_advisory_lock(1)")
+
+
+def test_idle_session_timeout_frees_the_lock_of_a_host_that_is_cut_off():
+    def hold():
+        with psycopg.connect(DATABASE, autocommit=True, options="-c idle_session_timeout=20s") as db:
+            db.execute("SELECT pg_advisory_lock(1)")
+            list(db.notifies())
+
+    with Simulation() as sim:
+        declare(sim, "postgres")
+        holder, rival = start(sim, hold), start(sim, later(acquire_lock), "rival")
+        sim.at(1, lambda: sim.cut("holder[0] <-> postgres", seconds=24))
+        sim.run(26)
+    assert rival == [None, pytest.approx(20, abs=0.2)]
+    assert holder[1] == pytest.approx(25, abs=0.2)
+
+
+@pytest.mark.parametrize("driver", [psycopg, psycopg2], ids=["psycopg", "psycopg2"])
+@pytest.mark.parametrize(
+    ("link", "begin", "end", "fails", "writes"),
+    [
+        pytest.param("holder[0] <-> postgres", 1, 8, True, 0, id="unsent"),
+        pytest.param("postgres -> holder[0]", 1, 8, True, 1, id="unacknowledged"),
+        pytest.param("holder[0] <-> postgres", 1, 3.5, False, 1, id="short cut"),
+        pytest.param("holder[0] <-> postgres", 3, 8, False, 1, id="acknowledged"),
+    ],
+)
+def test_tcp_user_timeout_limits_the_wait_for_an_acknowledgement(driver, link, begin, end, fails, writes):
+    def write():
+        with closing(driver.connect(f"{DATABASE}?tcp_user_timeout=2000")) as db:
+            db.autocommit = True
+            db.cursor().execute("SELECT pg_advisory_lock(1)")
+            time.sleep(2)
+            db.cursor().execute(f"{INSERT}; SELECT pg_sleep(4.5)")
+
+    with Simulation() as sim:
+        count_writes = declare(sim, "postgres")
+        holder, rival = start(sim, write), start(sim, later(acquire_lock), "rival")
+        sim.at(begin, lambda: sim.cut(link, seconds=end - begin))
+        sim.run(9)
+        assert count_writes() == writes
+    assert isinstance(holder[0], driver.OperationalError) == fails
+    assert holder[1] == pytest.approx(4 if fails else 8, abs=0.2)
+    assert rival == [None, pytest.approx(8, abs=0.2)]
+
+
+def test_tcp_user_timeout_limits_connecting():
+    async def connect():
+        await psycopg.AsyncConnection.connect(DATABASE, tcp_user_timeout=2000)
+
+    with Simulation() as sim:
+        declare(sim, "postgres")
+        ended = start(sim, later(connect))
+        sim.cut("holder[0] <-> postgres", seconds=5)
+        sim.run(6)
+    assert isinstance(ended[0], psycopg.OperationalError)
+    assert ended[1] == pytest.approx(3, abs=0.2)

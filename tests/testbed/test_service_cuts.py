@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,7 @@ from palm.scenario.checks.verdict import Verdict
 from palm.scenario.primitives import end_fault
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load, parse
-from palm.scenario.service_links import NOTE
+from palm.scenario.service_links import HTTP_NOTE, NOTE
 from palm.testbed.etcd import Ports
 from palm.testbed.run import run_real
 from palm.testbed.services.faults import ServiceProxy
@@ -87,10 +87,11 @@ def test_link_that_cannot_work_is_refused(changes, message):
         parse(lease_with(changes), str(LEASE))
 
 
-def test_proxy_holds_connections_data_and_resets_until_the_last_cut_ends(tmp_path):
-    async def is_pending(task):
-        return not (await asyncio.wait([task], timeout=0.1))[0]
+async def is_pending(task):
+    return not (await asyncio.wait([task], timeout=0.1))[0]
 
+
+def test_proxy_holds_connections_data_and_resets_until_the_last_cut_ends(tmp_path):
     async def exercise(front, back):
         accepted = asyncio.Queue()
         proxy = ServiceProxy(front, back, tmp_path, clients_count_attempts=True)
@@ -124,6 +125,49 @@ def test_proxy_holds_connections_data_and_resets_until_the_last_cut_ends(tmp_pat
             assert await late_reader.readexactly(4) == b"late"
             for stream in (service_writer, late_writer, late_service_writer):
                 stream.close()
+
+    with closing(Ports(2)) as ports:
+        asyncio.run(asyncio.wait_for(exercise(*ports.numbers), 60))
+
+
+@pytest.mark.parametrize("closes_port", [True, False])
+@pytest.mark.parametrize("is_up_first", [True, False])
+def test_proxy_holds_the_resets_and_refusals_of_an_outage_until_the_heal(tmp_path, closes_port, is_up_first):
+    async def connect_and_read(port):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with closing(writer):
+            return await reader.read()
+
+    async def exercise(front, back):
+        accepted = asyncio.Queue()
+        proxy = ServiceProxy(front, back, tmp_path, clients_count_attempts=closes_port)
+        server = await asyncio.start_server(lambda *streams: accepted.put_nowait(streams), "127.0.0.1", back)
+        async with server, aclosing(proxy):
+            early = asyncio.create_task(connect_and_read(front))
+            service_reader, service_writer = await accepted.get()
+            assert await is_pending(early)
+
+            cut = proxy.cut_replies()
+            faults = {"cut": cut.undo, "outage": proxy.go_down().undo}
+            with closing(service_writer), suppress(ConnectionResetError):
+                assert await service_reader.read() == b""
+            late = asyncio.create_task(connect_and_read(front))
+            while cut.count_affected() < 2 and not late.done():
+                await asyncio.sleep(0.01)
+            if is_up_first:
+                end_fault("outage", faults)
+            assert await is_pending(early) and await is_pending(late)
+
+            end_fault("cut", faults)
+            for client in (early, late):
+                with pytest.raises(ConnectionResetError):
+                    await client
+            if not is_up_first:
+                with pytest.raises(ConnectionRefusedError if closes_port else ConnectionResetError):
+                    await connect_and_read(front)
+                faults["cut"] = proxy.cut_requests().undo
+                assert await is_pending(asyncio.create_task(connect_and_read(front)))
+            assert accepted.empty()
 
     with closing(Ports(2)) as ports:
         asyncio.run(asyncio.wait_for(exercise(*ports.numbers), 60))
@@ -214,4 +258,71 @@ def test_timeouts_fire_and_locks_stay_while_other_hosts_keep_their_services(tmp_
     for name, text in {"cut_shop.py": SERVER, "cut_fakes.py": FAKES, "shop.yaml": SCENARIO}.items():
         (tmp_path / name).write_text(text)
     result = run_in(world, tmp_path / "shop.yaml")
+    assert result.verdict is Verdict.HOLDS, [check.why for check in result.checks]
+    assert HTTP_NOTE.format(service="bank", host="one") in result.notes
+
+
+LEADER = """
+import contextlib, threading, time
+from os import environ as env
+
+import palm, psycopg, redis
+
+def log(event):
+    redis.Redis.from_url(env["CACHE"]).rpush("log", event)
+
+class Leader(palm.RegisteredServer):
+    def lead(self, payload):
+        with contextlib.suppress(psycopg.OperationalError), psycopg.connect(env["DB"], autocommit=True) as db:
+            db.execute("SELECT pg_advisory_lock(1)")
+            log("first leads")
+            self.mark("leading")
+            list(db.notifies())
+        log("first steps down")
+        threading.Timer(4, log, ["background work"]).start()
+
+    def follow(self, payload):
+        while not redis.Redis.from_url(env["CACHE"]).exists("log"):
+            time.sleep(0.1)
+        while True:
+            with contextlib.suppress(psycopg.OperationalError), psycopg.connect(env["DB"]) as db:
+                db.execute("SELECT pg_advisory_lock(1)")
+                return log("second leads")
+            time.sleep(0.1)
+
+def check(history):
+    events = redis.Redis.from_url(env["CACHE"], decode_responses=True).lrange("log", 0, -1)
+    assert events == ["first leads", "second leads", "first steps down", "background work"], events
+"""
+RESTART = """
+palm: scenario/1
+name: restart
+about: The database restarts while the leader is cut off.
+clock: {limit: 100s, settle: 30s}
+world:
+  hosts: {edge: , one: , two: }
+  services:
+    cache: {url: "redis://cache.invalid"}
+    db: {url: "postgresql://db.invalid/shop"}
+  env: {CACHE: "redis://cache.invalid", DB: "postgresql://db.invalid/shop"}
+  servers:
+    first: {run: "cut_leader.py:Leader", host: one}
+    second: {run: "cut_leader.py:Leader", host: two}
+load:
+  - {id: lead, client: edge, route: [first.lead], messages: {count: 1, payload: numbers}}
+  - {id: follow, client: edge, route: [second.follow], messages: {count: 1, payload: numbers}}
+script:
+  - {id: cut, when: {event: mark, name: leading}, do: cut, link: one <-> db, for: 5s}
+  - {id: restart, after: {step: cut, plus: 200ms}, do: service.down, service: db, for: 300ms}
+expect:
+  finally: [{check: custom, run: "cut_leader.py:check"}]
+"""
+
+
+@pytest.mark.parametrize("world", ["sim", "real"])
+def test_stale_leader_learns_of_a_restart_at_the_heal_and_the_run_awaits_its_thread(tmp_path, world):
+    require("postgres")
+    (tmp_path / "cut_leader.py").write_text(LEADER)
+    (tmp_path / "restart.yaml").write_text(RESTART)
+    result = run_in(world, tmp_path / "restart.yaml")
     assert result.verdict is Verdict.HOLDS, [check.why for check in result.checks]

@@ -34,17 +34,22 @@ class Connection:
         on_readable: A callback that runs when data arrives or the connection ends.
     """
 
-    def __init__(self, service: Service) -> None:
-        """Open the connection, or raise ConnectionRefusedError if the service is down."""
+    def __init__(self, service: Service, *, user_timeout_ns: int = 0) -> None:
+        """Open the connection, or raise ConnectionRefusedError if the service is down and no partition hides that.
+
+        `user_timeout_ns` is the socket's TCP_USER_TIMEOUT: how long sent data may stay unacknowledged, if not 0.
+        """
         process = current_process()
         self.owner = "the test" if process is None else process.name.partition("/")[0]
         self._is_direct = current_environment() is None
+        self._requests = Gate(service, current_machine(), is_to_service=True)
+        self._replies = Gate(service, current_machine(), is_to_service=False)
         if not self._is_direct:
             if service.outages:
                 service.requests += 1
-                raise os_error(errno.ECONNREFUSED)
+                if not self._is_cut:
+                    raise os_error(errno.ECONNREFUSED)
             service.connections += 1
-            service.resets[self._on_outage] = None
         self.received = bytearray()
         self.is_at_end = self.is_reset = False
         self.on_readable: Callable[[], None] | None = None
@@ -53,13 +58,16 @@ class Connection:
         key = DrawKey(self.kernel.seed, f"{service.name}/connection-{service.connections}")
         self._latencies_ns = map(partial(key.sample, LATENCY), count(1))
         self._at_service_ns = self._at_client_ns = 0
-        self._requests = Gate(service, current_machine(), is_to_service=True)
-        self._replies = Gate(service, current_machine(), is_to_service=False)
+        self._user_timeout_ns = user_timeout_ns
         self._is_closed = self._loses_replies = False
+        self._is_aborted = False
+        """Whether one end has dropped the connection during a partition, so that no further request is executed."""
         self._unanswered: deque[Effect | None] = deque()
         self._answered: deque[tuple[Effect | None, str]] = deque()
         self._session = service.accept(self)
         self._has_session = True
+        if not self._is_direct:
+            self._requests.forward(self._establish)
         if process is not None:
             process.at_end(self._reset)  # another process may find the connection in a module-level pool
 
@@ -167,12 +175,28 @@ class Connection:
 
     # -- transmission -------------------------------------------------------------------------------------------------
 
+    @property
+    def _is_cut(self) -> bool:
+        return self._requests.is_cut or self._replies.is_cut
+
+    def _establish(self) -> None:
+        """Let the service learn of the connection. libpq has no `Handshake`, so a partition may have delayed this."""
+        self._service.resets[self._on_outage] = None
+        if self._service.outages:
+            self._on_outage()
+
     def _to_service(self, arrive: Callable[[], None], delay_ns: int) -> None:
         if self._is_direct:
             with outside_user_code():
                 return self._requests.forward(arrive)
         self._at_service_ns = max(self._at_service_ns, self.kernel.now + next(self._latencies_ns) + delay_ns)
-        self.kernel.call_at(self._at_service_ns, partial(self._requests.forward, arrive))
+        self.kernel.call_at(self._at_service_ns, partial(self._transmit, arrive))
+
+    def _transmit(self, arrive: Callable[[], None]) -> None:
+        if self._user_timeout_ns and self._is_cut:
+            timer = self.kernel.call_at(self.kernel.now + self._user_timeout_ns, self._on_user_timeout)
+            self._requests.forward(partial(self._replies.forward, timer.cancel))  # the acknowledgement
+        self._requests.forward(arrive)
 
     def _to_client(self, arrive: Callable[[], None]) -> None:
         if self._is_direct:
@@ -182,6 +206,8 @@ class Connection:
             self.kernel.call_at(self._at_client_ns, partial(self._replies.forward, arrive))
 
     def _arrive(self, request: ServiceRequest, loss: LoseReply | None) -> None:
+        if self._is_aborted:
+            return
         if self._service.outages and not self._is_direct:
             return
         if loss is not None:
@@ -201,12 +227,25 @@ class Connection:
             self._notify()
 
     def _on_outage(self) -> None:
-        """Reset the connection at both ends, even across a partition."""
+        """End the service's side now, and reset the client's side as soon as no partition is in the way."""
         self._requests.discard()
         self._replies.discard()
+        if self._replies.is_cut:
+            self._is_aborted = True
+            self._service.resets.pop(self._on_outage, None)
+            self.kernel.call_soon(self._close_session)
+            self._replies.forward(self._reset)
+            return
+        self._requests.machine = self._replies.machine = None  # so that no partition delays the end of the session
         if self._is_closed:  # the partition was holding that back
             self._to_service(self._close_session, 0)
         self._reset()
+
+    def _on_user_timeout(self) -> None:
+        """End the client's side. Linux drops unsent data and sends no reset, so the session lasts until the heal."""
+        self._is_aborted = self._is_closed = True
+        self._replies.forward(partial(self._requests.forward, self._close_session))
+        self._end(is_reset=True)
 
     def _reset(self) -> None:
         self._disconnect()

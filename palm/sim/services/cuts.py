@@ -30,6 +30,10 @@ class Gate:
     def is_open(self) -> bool:
         return not self._held and not self._cuts()
 
+    @property
+    def is_cut(self) -> bool:
+        return bool(self._cuts())
+
     def forward(self, arrive: Callable[[], None]) -> None:
         """Call `arrive` now, or else when no partition holds it and everything before it has arrived."""
         cuts = self._cuts()
@@ -42,9 +46,8 @@ class Gate:
             self._release()
 
     def discard(self) -> None:
-        """Forget what is held, and ignore partitions from now on."""
+        """Forget what is held."""
         self._held.clear()
-        self.machine = None
 
     def _release(self) -> None:
         while self._held:
@@ -82,10 +85,9 @@ class Handshake:
         self.kernel = service.kernel
         self.on_readable: Callable[[], None] | None = None
         self.is_readable = False
-        if service.outages:  # the refusal comes at once
-            self._arrive()
-        else:
-            Gate(service, machine, is_to_service=True).forward(self._arrive)
+        Gate(service, machine, is_to_service=True).forward(self._arrive)
+        if service.outages and not self.is_readable:
+            service.requests += 1  # a real run also counts every attempt during an outage
 
     def _arrive(self) -> None:
         self.is_readable = True

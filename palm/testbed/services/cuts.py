@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
-from palm.testbed.proxy import BACKLOG, Connection, Direction, Proxy
+from palm.testbed.proxy import BACKLOG, Connection, Direction, Proxy, send_reset
 
 _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("9I")
@@ -40,6 +40,12 @@ class CuttableProxy(Proxy):
         """The connection that fills the accept queue while requests are cut."""
         self._opening: set[asyncio.Task[None]] = set()
         self._dropped_syns = 0
+        self._half_open: list[asyncio.StreamWriter] = []
+        """The clients whose reset waits for the cut of the replies to end."""
+
+    @property
+    def is_listening(self) -> bool:
+        return self._listener.fileno() >= 0
 
     def start(self) -> CuttableProxy:
         asyncio.get_running_loop().add_reader(self._listener, self._accept_queued)
@@ -47,8 +53,10 @@ class CuttableProxy(Proxy):
         return self
 
     def apply_cuts(self) -> None:
-        if self._listener.fileno() < 0:
+        if not self.is_listening:
             return
+        if not self.replies.cuts:
+            self._send_held_resets()
         if self.requests.cuts and self._plug is None:
             self._stop_accepting()
         elif not self.requests.cuts and self._plug is not None:
@@ -63,16 +71,32 @@ class CuttableProxy(Proxy):
             self._dropped_syns = _MEMINFO.unpack(counters)[-1]
         return self._dropped_syns
 
-    async def aclose(self) -> None:
-        if self._listener.fileno() >= 0:
+    def reset_client(self, client: asyncio.StreamWriter) -> None:
+        """Reset the client's side of a connection as soon as the replies are not cut."""
+        if self.replies.cuts and self.is_listening and not client.is_closing():
+            self.replies.held += 1
+            self._half_open.append(client)
+        else:
+            send_reset(client)
+
+    def close_port(self) -> None:
+        if self.is_listening:
             self.count_dropped_syns()
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
         if self._plug is not None:
             self._plug.close()
+
+    async def aclose(self) -> None:
+        self.close_port()
+        self._send_held_resets()
         tasks = [*self._opening, *(connection.task for connection in self._open)]
         self.cut()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _send_held_resets(self) -> None:
+        while self._half_open:
+            send_reset(self._half_open.pop())
 
     def _stop_accepting(self) -> None:
         self._accept_queued()
@@ -107,6 +131,13 @@ class CuttableProxy(Proxy):
 
 class _CuttableConnection(Connection):
     _proxy: CuttableProxy
+
+    def reset(self) -> None:
+        """Reset the service's side now, and leave the client's side to the proxy."""
+        if self._writers:
+            self._proxy.reset_client(self._writers.pop(0))
+        super().reset()
+        self._writers.clear()
 
     async def _receive(self, reader: asyncio.StreamReader, direction: Direction) -> None:
         async with self._holding_reset(direction):

@@ -2,6 +2,7 @@
 
 During an outage the proxy's port is closed, because clients treat a refused connection differently from a broken one.
 The kernel tells nobody of a refusal, so the servers count their own attempts: a fault must be known to have had effect.
+A cut keeps the port open, because neither a refusal nor a reset can cross it.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ class ServiceProxy:
         self._attempts.touch()
         self._outages = 0
         self._delays_ns: list[int] = []
+        self._is_closed = False
 
     def go_down(self) -> ActionResult:
         proxy = self._proxies[-1]
         self._outages += 1
-        proxy.is_resetting = True
         broken = proxy.cut()
+        self._apply_faults()
         if self._closes_port:
-            self._closing.append(asyncio.create_task(proxy.aclose()))
             refused = count_from_now(lambda: self._attempts.stat().st_size)
         else:
             refused = count_from_now(lambda: proxy.accepted)
@@ -55,7 +56,7 @@ class ServiceProxy:
 
     def slow_down(self, delay_ns: int) -> ActionResult:
         self._delays_ns.append(delay_ns)
-        self._apply_delays()
+        self._apply_faults()
         delayed = count_from_now(lambda: sum(proxy.delayed_answers for proxy in self._proxies))
         return ActionResult.until_ended(delayed, partial(self._end_delay, delay_ns))
 
@@ -69,6 +70,7 @@ class ServiceProxy:
         return self._cut(self._replies, lambda: self._replies.held)
 
     async def aclose(self) -> None:
+        self._is_closed = True
         await asyncio.gather(*self._closing, self._proxies[-1].aclose())
 
     def _cut(self, gate: Gate, count_held: Callable[[], int]) -> ActionResult:
@@ -77,24 +79,31 @@ class ServiceProxy:
 
     def _add_cuts(self, gate: Gate, count: int) -> None:
         gate.cuts += count
-        self._proxies[-1].apply_cuts()
+        self._apply_faults()
 
     def _end_outage(self) -> None:
         self._outages -= 1
-        if self._outages:
-            return
-        if self._closes_port:
-            self._proxies.append(self._make_proxy().start())
-            self._apply_delays()
-        else:
-            self._proxies[-1].is_resetting = False
+        self._apply_faults()
 
     def _end_delay(self, delay_ns: int) -> None:
         self._delays_ns.remove(delay_ns)
-        self._apply_delays()
+        self._apply_faults()
 
-    def _apply_delays(self) -> None:
-        self._proxies[-1].answer_delay_s = sum(self._delays_ns) / NANOSECONDS
+    def _apply_faults(self) -> None:
+        if self._is_closed:  # a fault that ends after the run must not open the port again
+            return
+        proxy = self._proxies[-1]
+        is_cut = self._requests.cuts or self._replies.cuts
+        must_refuse = self._closes_port and self._outages and not is_cut
+        if must_refuse and proxy.is_listening:
+            proxy.close_port()  # at once, or it would share new connections with its successor
+            self._closing.append(asyncio.create_task(proxy.aclose()))
+        elif not must_refuse and not proxy.is_listening:
+            proxy = self._make_proxy().start()
+            self._proxies.append(proxy)
+        proxy.is_resetting = self._outages > 0
+        proxy.answer_delay_s = sum(self._delays_ns) / NANOSECONDS
+        proxy.apply_cuts()
 
 
 def count_attempts(folder: Path) -> None:

@@ -10,7 +10,7 @@ import _socket
 import asyncio
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from select import POLLIN, POLLOUT
 
 from palm.sim.kernel import NANOSECONDS
@@ -27,6 +27,7 @@ class Bridge:
         self.kernel = service.kernel
         self.on_readable: Callable[[], None] | None = None
         self._descriptor = descriptor
+        user_timeout_ns = _user_timeout_ns(descriptor)
         libpq_end, self.peer = _socket.socketpair()
         libpq_end.setblocking(False)
         self.peer.setblocking(False)
@@ -34,7 +35,7 @@ class Bridge:
         libpq_end.close()
         self._simulated: Connection | None = None
         try:
-            self._simulated = Connection(service)
+            self._simulated = Connection(service, user_timeout_ns=user_timeout_ns)
             self._simulated.on_readable = self._on_data
         except ConnectionRefusedError:
             self.peer.close()
@@ -147,3 +148,11 @@ def poll_descriptor(descriptor: int, events: int, timeout_s: float | None) -> in
     poller = sockets.real_poll()
     poller.register(descriptor, events)
     return sum(found for _, found in poller.poll(None if timeout_s is None else timeout_s * 1000))
+
+
+def _user_timeout_ns(descriptor: int) -> int:
+    """Return the `tcp_user_timeout` that libpq has set on its real socket, or 0. Only Linux has that option."""
+    if not hasattr(_socket, "TCP_USER_TIMEOUT"):
+        return 0
+    with closing(_socket.socket(fileno=os.dup(descriptor))) as probe:
+        return probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_USER_TIMEOUT) * 1_000_000

@@ -23,7 +23,15 @@ from palm.sim.user_code.patching.patches import Patches
 from palm.sim.user_code.unsupported.refusals import POSTGRES
 from palm.sim.user_code.unsupported.refused_calls import refusal
 
-_SESSION_PARAMETERS = ("options", "application_name", "fallback_application_name", "client_encoding", "connect_timeout")
+_SESSION_PARAMETERS = (
+    "options",
+    "application_name",
+    "fallback_application_name",
+    "client_encoding",
+    "connect_timeout",
+    "tcp_user_timeout",
+    "keepalives",  # libpq ignores `tcp_user_timeout` if this is 0
+)
 """The parameters of libpq that a redirected connection keeps. The others select a server, or authenticate with it."""
 
 
