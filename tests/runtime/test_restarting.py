@@ -129,3 +129,15 @@ def test_worker_that_obeys_and_exits_between_two_polls_is_awaited(monkeypatch) -
         supervised(sim, start_s=20)
         results = restart_on_one_host(sim.client())
         assert [result.new is not None for result in results] == [True, True] and sim.now > 40
+
+
+@pytest.mark.parametrize(("crashed", "age_s"), [("shop[0]", 60), ("shop[1]", 60), ("shop[1]", 0)])
+def test_sibling_is_not_taken_for_the_successor_of_a_crashed_worker(crashed, age_s) -> None:
+    with simulate(Shop, name="shop", instances=2, seed=1) as sim:
+        sim.run(1)
+        sim.restart("shop[1]")  # which makes it the younger one
+        sim.run(10 + age_s)
+        supervised(sim)
+        sim.crash(crashed)
+        sim.at(sim.now + 20, lambda: sim.restart(crashed))
+        assert [result.new is not None for result in restart_on_one_host(sim.client())] == [True, True]

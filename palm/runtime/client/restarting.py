@@ -27,6 +27,11 @@ replacement starts, the old instance uses the extra time to finish its work and 
 the extra time is used to stop the replacement.
 """
 
+MAX_SUCCESSOR_AGE_MS = 30_000
+"""The age beyond which an instance cannot be the successor of a crashed worker that is still registered. It is several
+leases, to allow for clock skew.
+"""
+
 
 class Restart(NamedTuple):
     """The result of restarting the instance `old`: either its replacement `new`, or an `error` message.
@@ -49,20 +54,21 @@ async def restart(
     restarted.
     """
     check_is_operator(engine, f"restart {server}")
-    chosen = [
-        other for other in choose_instances(await engine.instances(), server, prefix).values() if not other.draining
-    ]
+    registered = await engine.instances()
+    chosen = [other for other in choose_instances(registered, server, prefix).values() if not other.draining]
     if not chosen:
         raise BadRequest(f"nothing to restart: {server} is draining")
     for instance in chosen:
         _check_restartable(instance)
     request = 1 + engine.host.rng("restart", engine.host.wall()).getrandbits(48)
     leave = Leave(request, max(1, start_timeout_ns // 1_000_000))
+    earliest_start_ms = engine.host.wall() // 1_000_000 - MAX_SUCCESSOR_AGE_MS
+    recent = [other for other in registered if other.server == server and other.started_ms >= earliest_start_ms]
     done: list[Restart] = []
     # The leader goes last, so that there is only one election.
     for instance in sorted(chosen, key=lambda other: (other.term, other.started_ms, other.peer)):
         excluded = {other.peer for other in chosen} | {other.new.peer for other in done if other.new is not None}
-        result = await _restart_instance(engine, instance, leave, excluded)
+        result = await _restart_instance(engine, instance, leave, excluded, recent)
         if len(chosen) == 1 and result == Restart(instance):  # nothing else will be restarted in its place
             result = Restart(instance, error="it had already exited (see `palm ps`)")
         done.append(result)
@@ -82,10 +88,13 @@ def _check_restartable(instance: Instance) -> None:
         )
 
 
-async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, excluded: Collection[Peer]) -> Restart:
+async def _restart_instance(
+    engine: ClientEngine, old: Instance, leave: Leave, excluded: Collection[Peer], recent: Collection[Instance]
+) -> Restart:
     """Ask the instance `old` to start a replacement, and wait until `old` has left the registry.
 
-    `excluded` lists instances that must not be mistaken for the replacement.
+    `excluded` lists instances that must not be mistaken for the replacement. `recent` lists those that had just
+    started when the command began.
     """
     host = engine.host
     started_at = host.now()
@@ -107,7 +116,8 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
                 if new:
                     return Restart(old, max(new, key=lambda other: other.started_ms))
                 # A crashed worker stays registered until its lease ends, by when its successor may be long in place.
-                if not was_asked and any(_may_succeed(old, other) for other in instances.values()):
+                unclaimed = [other for other in instances.values() if other.peer not in excluded]
+                if not was_asked and any(_may_succeed(old, other) for other in (*recent, *unclaimed)):
                     return Restart(old)
                 problem = "it has exited, and no replacement has appeared"
             elif current.draining:
