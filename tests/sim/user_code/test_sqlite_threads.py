@@ -250,3 +250,36 @@ def test_library_may_keep_a_connection_for_each_low_level_id(tmp_path, monkeypat
 
     with simulate(Pooled) as sim:
         assert [sim.client().call(name, b"") for name in ("pooled.pooled", "pooled.own")] == [expected, b"refused"]
+
+
+def test_servers_own_connection_is_refused_although_django_is_on_the_stack():
+    import_module("django.db.backends.base.base")  # which imports `_thread`
+
+    class Cached(RegisteredServer):
+        def __init__(self):
+            self._db.execute("SELECT 1")
+
+        @import_module("django.utils.functional").cached_property
+        def _db(self):
+            return sqlite3.connect(":memory:")
+
+        async def query(self, _):
+            return outcome_of(self._db.execute, "SELECT 1")
+
+    with simulate(Cached) as sim:
+        assert sim.client().call("cached.query", b"") == b"refused"
+
+
+def test_thread_local_connection_is_allowed_in_the_closure_of_a_method():
+    def get_connection():
+        if not hasattr(local, "holder"):
+            db = sqlite3.connect(":memory:")
+
+            class Holder:
+                def get(self):
+                    return db
+
+            local.holder = Holder()
+        return local.holder.get()
+
+    assert in_both_threads(get_connection) == [b"allowed", b"allowed"]

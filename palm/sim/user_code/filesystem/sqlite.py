@@ -164,8 +164,8 @@ class _State:
         self.is_temporary = False
         self.opener: ServerThread | None = None
         """The thread to which the connection is bound, if any."""
-        self.opening_packages: set[str] = set()
-        """The libraries that were on that thread's stack when it opened the connection."""
+        self.opening_modules: set[str] = set()
+        """The library modules that may have pooled the connection when it was opened. `name.*` is a whole package."""
         self.is_reported = False
         """Whether the statement that is running has been reported as an effect."""
         self.has_read = False

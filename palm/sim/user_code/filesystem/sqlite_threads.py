@@ -24,7 +24,7 @@ from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.patching.references import instances_of
 from palm.sim.user_code.processes.process_state import LOOP_THREAD_ID, MAIN_THREAD_ID
-from palm.sim.user_code.user_files import TOOLS, is_library, package_of
+from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file, package_of
 
 MAX_SEARCHED_OBJECTS = 10_000
 """Enough to get from an ORM's thread-local session to its connection."""
@@ -57,9 +57,13 @@ def current_server_thread() -> ServerThread | None:
 def bind_to_opener(connection: Any) -> None:
     connection._palm.opener = current_server_thread()
     frame: FrameType | None = sys._getframe()
+    has_passed_user_code = False
     while frame is not None and connection._palm.opener is not None:
+        has_passed_user_code |= is_user_file(frame.f_code.co_filename)
         if is_library(frame.f_code.co_filename):
-            connection._palm.opening_packages.add(str(frame.f_globals.get("__name__")).partition(".")[0])
+            # A pool may call the user's factory. But Django calls all kinds of user code, and uses `_thread` elsewhere.
+            module = str(frame.f_globals.get("__name__"))
+            connection._palm.opening_modules.add(module if has_passed_user_code else _whole_package(module))
         frame = frame.f_back
 
 
@@ -105,7 +109,7 @@ def _may_be_kept_by_real_id(connection: Any) -> bool:
 
     Libraries get the same id from that function in all simulated threads. SQLObject pools its connections by it.
     """
-    if _use_real_id(connection._palm.opening_packages):
+    if _use_real_id(connection._palm.opening_modules):
         return True
     real_id = _thread.get_ident()
     tables = [table for table in instances_of(dict) if dict.__contains__(table, real_id)]
@@ -115,12 +119,16 @@ def _may_be_kept_by_real_id(connection: Any) -> bool:
     for _ in range(2):  # first a `__dict__`, and then its object or module
         owners += gc.get_referrers(*(owner for owner in owners if issubclass(type(owner), dict)))
     modules = (owner.__name__ if type(owner) is ModuleType else package_of(type(owner)) for owner in owners)
-    return _use_real_id({name.partition(".")[0] for name in modules})
+    return _use_real_id(set(map(_whole_package, modules)))
 
 
-def _use_real_id(packages: Collection[str]) -> bool:
-    """Whether one of the packages is a library that has imported `_thread` or its `get_ident`."""
-    modules = [module for name, module in list(sys.modules.items()) if name.partition(".")[0] in packages]
+def _whole_package(module: str) -> str:
+    return f"{module.partition('.')[0]}.*"
+
+
+def _use_real_id(names: Collection[str]) -> bool:
+    """Whether one of the modules or whole packages is a library that has imported `_thread` or its `get_ident`."""
+    modules = [module for name, module in list(sys.modules.items()) if name in names or _whole_package(name) in names]
     namespaces = [vars(module) for module in modules if type(module) is ModuleType]
     return any(
         value is _thread or _is_low_level_ident(value)
@@ -147,6 +155,7 @@ def _leads_to(connection: object, values: list[Any]) -> bool | None:
         if id(value) not in seen and _holds_user_data(type(value)):
             seen.add(id(value))
             pending += _referents_of(value)
+            pending += _local_methods(type(value))
     return False
 
 
@@ -154,6 +163,13 @@ def _referents_of(value: Any) -> list[Any]:
     if type(value) is FunctionType:  # without its globals, which all threads share
         return [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
     return [value()] if type(value) is weakref.ref else gc.get_referents(value)
+
+
+def _local_methods(kind: type) -> list[FunctionType]:
+    """Return the methods of a class that was defined in a function, because they may be closures."""
+    if "<locals>" not in kind.__qualname__:
+        return []
+    return [value for value in vars(kind).values() if type(value) is FunctionType]
 
 
 def _holds_user_data(kind: type) -> bool:
