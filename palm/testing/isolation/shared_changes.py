@@ -9,6 +9,7 @@ The variables are compared at each switch between processes, because only then i
 from __future__ import annotations
 
 import sys
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import islice
@@ -33,6 +34,9 @@ only its length is compared.
 
 _ITEMS_PER_OBJECT = 4
 """Visiting an object takes as long as comparing this many items."""
+
+_CONTAINERS = dict, list, set, tuple, frozenset, bytearray, deque, defaultdict, OrderedDict, Counter
+"""The classes whose `len` runs none of the user's code."""
 
 
 class SharedChanges:
@@ -156,7 +160,7 @@ class _Variable:
             seen.add(id(value))
             found.items += _ITEMS_PER_OBJECT
             found.caches += filter(is_cache, [value])
-            if type(value) in (dict, list, set) and found.items + len(value) > limit:  # `parts_of` would read it all
+            if type(value) in _CONTAINERS and found.items + len(value) > limit:  # `parts_of` would read it all
                 found.large.append(value)
                 continue
             parts, referents = parts_of(value)

@@ -1,5 +1,6 @@
 """The comparison of shared variables has a bounded cost, and large tables do not hide the changes of small ones."""
 
+from collections import Counter, OrderedDict, deque
 from types import ModuleType
 
 import pytest
@@ -44,3 +45,14 @@ def test_switch_compares_a_bounded_number_of_items_and_notices_changes(shapes):
     module.table0.append([])
     state.before_switch("server")
     assert [name for _, name in changes.changed] == ["table0", "sent"]
+
+
+@pytest.mark.parametrize("kind", [bytearray, deque, list, tuple, OrderedDict.fromkeys, Counter])
+def test_large_container_is_not_read_to_learn_its_size(kind, monkeypatch):
+    variables = {"table": kind(10_000 if kind is bytearray else range(10_000))}
+    module, state = ModuleType(__name__), ProcessGlobals()
+    vars(module).update(variables)
+    state.sharings.append((module, Sharing(variables)))
+    monkeypatch.setattr("palm.testing.isolation.shared_changes.parts_of", lambda value: pytest.fail("it was read"))
+    SharedChanges(state)
+    state.before_switch(None)
