@@ -323,3 +323,20 @@ def test_three_different_refusals_of_invalid_input_are_replayed_and_the_others_o
         assert re.findall(rf"overlapped /{client}/(\S+)", usual.output) == ["400/a", "422/a", "400/b"], usual
     assert "30 passed" in usual.output and "\n15 refused requests looked like invalid input" in usual.output, usual
     assert check(tmp_path, "-s --palm-every-request").output.count("overlapped /") == 30
+
+
+DOWNLOAD = """
+import flask
+from werkzeug.test import create_environ
+
+def test_download_is_lazy():
+    app, chunks = flask.Flask(__name__), iter([b"a", b"b"])
+    app.post("/export")(lambda: flask.Response(chunks, headers={"Content-Length": "2"}))
+    app(create_environ("/export", method="POST"), lambda *args: None)
+    assert list(chunks) == [b"a", b"b"]
+"""
+
+
+def test_download_is_not_read_before_its_caller_reads_it(tmp_path):
+    checked = check(tmp_path, test_download=DOWNLOAD)
+    assert "1 passed" in checked.output, checked

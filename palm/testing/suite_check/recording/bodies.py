@@ -47,7 +47,11 @@ def add_to_response(request: Request, chunks: Iterable[object]) -> None:
 
 def may_read_ahead(request: Request, headers: Iterable[tuple[str, str]]) -> bool:
     """Whether a response may be a refusal, and is complete. The first chunk of a stream may wait for the test."""
-    return request.may_be_refused and any(name.lower() == "content-length" for name, _ in headers)
+    return request.may_be_refused and bool(content_length(headers))
+
+
+def content_length(headers: Iterable[tuple[str, str]]) -> str:
+    return next((str(value) for name, value in headers if name.lower() == "content-length"), "")
 
 
 class _RecordedInput(io.RawIOBase):

@@ -21,6 +21,7 @@ from palm.testing.suite_check.recording.bodies import (
     ResponseBody,
     add_to_body,
     add_to_response,
+    content_length,
     may_read_ahead,
     record_input,
 )
@@ -75,7 +76,9 @@ class Clients:
             with self._recorder.guarded(request):
                 request.status = int(status[:3])
                 headers = args[0] if args and isinstance(args[0], list) else []  # an iterator would be used up
-                reads_ahead = may_read_ahead(request, headers)
+                # Test clients read the first chunk at once. Another caller may expect a download to be lazy.
+                reads_ahead = may_read_ahead(request, headers) and (is_client_known or request.is_refused)
+                add_to_response(request, [content_length(headers).encode()])
             return start_response(status, *args, **options)
 
         with self._recorder.recording(request):
