@@ -13,7 +13,7 @@ import os
 import sys
 from _thread import RLock
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -110,7 +110,8 @@ def public_value(name: str) -> Any:
     """Return the value of a name in `palm.__all__`."""
     may_be_patched = _MAY_BE_PATCHED or "django" in sys.modules  # `manage.py test` imports the models before unittest
     if may_be_patched and "palm.eager" not in sys.modules:
-        _import("palm.eager")
+        with suppress(ImportError):  # after `setuid`, the names that are already loaded must still work
+            _import("palm.eager")
     if name in _MODULE_OF:
         return getattr(sys.modules[__name__], name)
     return getattr(import_module("palm.errors"), name)

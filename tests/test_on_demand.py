@@ -224,6 +224,17 @@ def test_client_with_a_journal_uses_tasks_after_palms_files_have_become_unreadab
         assert output_of(f"ENDPOINT = {made.endpoint!r}", program) == "first 1 []"
 
 
+def test_client_loads_tasks_once_it_has_opened_the_default_journal(tmp_path, monkeypatch) -> None:
+    monkeypatch.delenv("PALM_JOURNAL", raising=False)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    assert "palm.tasks.handles" in output_of("palm.Client().named_jobs", LOADED).split()
+
+
+def test_loaded_name_stays_usable_if_django_is_imported_and_palms_files_become_unreadable() -> None:
+    program = "palm.Client; import django; palm.__path__.clear(); print(palm.PalmError.__name__)"
+    assert output_of(program) == "PalmError"
+
+
 def test_command_line_does_not_import_the_module_that_imports_it() -> None:
     assert "palm.public" not in output_of("import palm.cli.run", LOADED).split()
 
