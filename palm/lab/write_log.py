@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from palm.runtime.user_code.process_context import ProcessContext
 from palm.scenario.run.services import has_text, instance_of
 from palm.server.nested import Nested
 from palm.sim.cluster import Cluster
+from palm.sim.services.postgres.server import shared_server
 from palm.sim.user_code.concurrency.callers import Callers, current_callers, current_thread_or_task, followed
 from palm.sim.user_code.effects import SQL_KINDS, Effect, Phase
 from palm.sim.user_code.unsupported.real_io import RealIO
@@ -29,6 +30,7 @@ _CALLS = "calls to other PALM functions"
 _NATIVE_WRITES = "writes that a library makes from C"
 
 _WORD = re.compile(r"\w+")
+_SQL_CALL = re.compile(r'\b(\w+)"?\s*\(')
 _METHOD_AND_HOST = re.compile(r"\w+( https?://[^/\s]+)?")
 _NO_CHANGE = re.compile(r"(raised|error|connection refused|no reply|0 rows|[45]\d\d)\b.*|([A-Z]+ )?(0 )?0|nil|\[\]")
 """The outcomes of writes that probably changed nothing. They only decide which of a line's writes gets the kill."""
@@ -75,6 +77,7 @@ class WriteLog:
         self._unfinished: dict[Effect, Write] = {}
         self._open_changes: set[object] = set()
         self._has_script_begun = False
+        self._is_writing_function = cache(lambda name: name in shared_server().writing_functions())
         cluster.world.observers.append(self._observe)
         cluster.on_context = lambda context: context.get_or_create(Nested, self._watched_client)
         real_io = RealIO()
@@ -83,7 +86,9 @@ class WriteLog:
             yield
         if real_io.found or real_io.versions.find_changed():
             self.unreachable.add(_NATIVE_WRITES)
-        self.writes += [write for effect, write in self._unfinished.items() if not effect.is_in_transaction]
+        for effect, write in self._unfinished.items():
+            if self._may_write(effect) and not effect.is_in_transaction:
+                self.writes.append(write)
 
     def on_script_begun(self) -> None:
         self._has_script_begun = True
@@ -105,7 +110,7 @@ class WriteLog:
     def _begin(self, effect: Effect, server: str) -> None:
         # Without this observer, nothing that begins before the script would be an effect, even if it ends later.
         effect.is_hidden = not self._has_script_begun
-        if not effect.writes:
+        if not effect.writes and effect.kind != "postgres":  # its statements are known only later
             return
         location, message = location_of(effect, server), effect.message
         # A library's decorator, such as `@atomic`, commits when none of the user's lines is running.
@@ -120,7 +125,7 @@ class WriteLog:
             self._descriptions[server].append(effect.description)
             position = len(self._descriptions[server])
         write = self._unfinished.pop(effect, None)
-        if write is None:
+        if write is None or not self._may_write(effect):
             return
         write.has_finished, write.position, write.at_ns = True, position, effect.process.kernel.now
         write.has_changes = not _NO_CHANGE.fullmatch(effect.outcome)
@@ -132,6 +137,13 @@ class WriteLog:
             write.has_changes &= write.message in self._open_changes
             self._open_changes.discard(write.message)
         self.writes.append(write)
+
+    def _may_write(self, effect: Effect) -> bool:
+        """Whether the effect is a write, or a query such as `SELECT add_credit(1)`."""
+        if effect.writes or effect.is_journal:
+            return effect.writes
+        names = (name.lower() for text, _ in effect.statements for name in _SQL_CALL.findall(text))
+        return any(map(self._is_writing_function, names))
 
     def _watched_client(self, context: ProcessContext) -> Nested:
         nested = Nested(context)

@@ -159,6 +159,20 @@ def test_commit_that_changes_something_is_preferred(tmp_path, explore):
     assert report["unreachable"] == []
 
 
+def test_select_gets_a_kill_if_its_function_can_write(tmp_path, explore):
+    require("postgres")
+    connect = "import psycopg; db = psycopg.connect('postgresql://db/x', autocommit=True)"
+    function = "CREATE OR REPLACE FUNCTION credit() RETURNS void LANGUAGE sql AS 'INSERT INTO t VALUES (1)'"
+    queries = f"CREATE TABLE IF NOT EXISTS t (n int); {function}", "SELECT count(*), random() FROM t", "SELECT Credit()"
+    body = [f"db.execute({query!r})" for query in queries]
+    check = f"{connect}; rows = db.execute('TABLE t').rowcount; db.close(); assert rows == 1"
+    file = write(tmp_path, connect, *body, "db.close()", check=check)
+    file.write_text(file.read_text().replace("services: {", 'services: {db: {url: "postgresql://db/x"}, '))
+    _, report = explore(file, "--json")
+    verdicts = {source_at(kill["line"]): kill["verdict"] for kill in report["kills"]}
+    assert verdicts == {body[0]: "holds", body[2]: "broken"} and report["unreachable"] == []
+
+
 def test_pass_names_the_writes_that_it_did_not_try(tmp_path, explore):
     from_c = "posix.write(fd := posix.open(os.environ['DATA'] + '2', os.O_CREAT | os.O_WRONLY), b'x'); posix.close(fd)"
     body = SAFE, "await self.astore.put('k', b'v')", "await self.acall('shop.idle', 1)", from_c
