@@ -212,6 +212,60 @@ def test_thread_can_run_its_own_event_loop() -> None:
     assert run_simulated(body) == (["first", True], "KeyError('own')", 4)
 
 
+async def clean_up_after_a_later_task(events, lock):
+    async def supervise():
+        try:
+            await asyncio.sleep(999)
+        finally:
+            await asyncio.wait(tasks[1:])
+            events.append(tasks[1].cancelled())
+
+    tasks = [asyncio.create_task(supervise()), asyncio.create_task(asyncio.sleep(5))]
+    await asyncio.sleep(0)
+
+
+async def leave_a_thread_running(events, lock):
+    asyncio.get_running_loop().run_in_executor(None, lambda: (time.sleep(0.01), events.append("written")))
+
+
+async def take_the_threads_lock(events, lock):
+    events.append(lock.acquire(blocking=False))
+
+
+async def ask_from_another_thread(events, lock):
+    events.append(await asyncio.to_thread(asyncio.get_running_loop().is_running))
+
+
+async def exit_the_thread(events, lock):
+    await clean_up_after_a_later_task(events, lock)
+    raise SystemExit
+
+
+@pytest.mark.parametrize(
+    "main",
+    [
+        clean_up_after_a_later_task,
+        leave_a_thread_running,
+        take_the_threads_lock,
+        ask_from_another_thread,
+        exit_the_thread,
+    ],
+)
+def test_event_loop_of_a_thread_behaves_like_a_real_one(main) -> None:
+    def in_thread(events):
+        lock = threading.RLock()
+        with lock:
+            asyncio.run(main(events, lock))
+        events.append("returned")
+
+    def body():
+        events = []
+        with ThreadPoolExecutor(1) as pool:
+            return events, repr(pool.submit(in_thread, events).exception())
+
+    assert run_simulated(body) == body()
+
+
 def test_event_loop_of_a_thread_dies_with_its_process(capsys) -> None:
     async def tick():
         try:

@@ -100,16 +100,29 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         """Block the calling thread until `main` ends, cancel the other tasks and close, as `asyncio.run` does."""
         self._scheduler.at_end(self.crash)
         task = self.create_task(main)
-        self._wait_for(task)
-        for remaining in self.unfinished_tasks():
-            remaining.cancel()
-            self._wait_for(remaining)
-        self._closed = True
+        try:
+            self._wait_for(task)
+        except SystemExit:  # not `finally`, because a killed process cleans nothing up
+            self._shut_down()
+            raise
+        self._shut_down()
         return task.result()
 
-    def _wait_for(self, task: asyncio.Task[Any]) -> None:
+    def _shut_down(self) -> None:
+        remaining = self.unfinished_tasks()
+        for task in remaining:
+            task.cancel()
+        for task in remaining:  # only now, because one task's clean-up may await another
+            self._wait_for(task)
+        self._wait_for_threads()
+        self._closed = True
+
+    def _wait_for_threads(self) -> None:
+        """Do nothing, because only a `ThreadEventLoop` keeps track of its threads."""
+
+    def _wait_for(self, future: asyncio.Future[Any]) -> None:
         wake = self._scheduler.make_waker()
-        task.add_done_callback(lambda task: wake())
+        future.add_done_callback(lambda future: wake())
         self._scheduler.park()
 
     def crash(self) -> None:
@@ -345,6 +358,60 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._tasks.pop(task, None)
         if task in self._wrapped:
             self._wrapped.pop(task).close()
+
+
+class ThreadEventLoop(SimEventLoop):
+    """The loop of a thread's `asyncio.run`.
+
+    Its callbacks run in the thread's greenlet, so they own its reentrant locks, and `sys.exit` ends only the thread.
+    """
+
+    def __init__(self, scheduler: Process, environment: Environment) -> None:
+        super().__init__(scheduler, environment)
+        self._thread_ends: list[asyncio.Future[None]] = []
+        """A future for each running thread of the default executor. Cancelling `to_thread` does not end its thread."""
+
+    def is_running(self) -> bool:
+        return not self._closed
+
+    def run_in_executor(self, executor: Any, func: Callable[[Unpack[Ts]], Any], *args: *Ts) -> asyncio.Future[Any]:
+        if executor or self._default_executor:
+            return super().run_in_executor(executor, func, *args)
+        ended = self.create_future()
+        self._thread_ends.append(ended)
+        ended.add_done_callback(self._thread_ends.remove)
+
+        def run() -> Any:
+            try:
+                return func(*args)
+            finally:
+                self.call_soon(ended.set_result, None)
+
+        return super().run_in_executor(None, run)
+
+    def _wait_for_threads(self) -> None:
+        while self._thread_ends:
+            self._wait_for(self._thread_ends[0])
+
+    def _wait_for(self, future: asyncio.Future[Any]) -> None:
+        finished: list[object] = []
+        future.add_done_callback(finished.append)  # its earlier callbacks must run too
+        with self._scheduler.stacks.as_loop() as self._stack:
+            self.enter()
+            try:
+                while not finished:
+                    self._run_next_callback()
+            finally:
+                self.leave()
+
+    def _run_next_callback(self) -> None:
+        if not self._ready:
+            self._scheduler.park()
+        try:
+            if not self._ready[0].cancelled():
+                self._ready[0]._run()
+        finally:
+            self._ready.popleft()
 
 
 def _end(future: asyncio.Future[Any], end: Callable[[Any], None], value: Any) -> None:

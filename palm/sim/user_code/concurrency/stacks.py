@@ -10,8 +10,8 @@ or finalizers run during the simulation.
 from __future__ import annotations
 
 from asyncio import events
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import NoReturn, Protocol, cast
 
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -82,6 +82,16 @@ class Stacks:
         stack = getcurrent()
         assert stack in self._busy, "only a running body has a stack"
         return stack
+
+    @contextmanager
+    def as_loop(self) -> Iterator[greenlet]:
+        """Let the calling thread's greenlet run the callbacks of an event loop."""
+        stack = self.current()
+        self._busy[stack] = True
+        try:
+            yield stack
+        finally:
+            self._busy[stack] = False
 
     def park(self) -> None:
         """Suspend the current greenlet until `resume` is called for it."""

@@ -45,7 +45,8 @@ KAFKA_CLIENT = (
 PROCESS = f"a process cannot be started in the simulator: do the work in the function; {_SERVICE}"
 LOOP = (
     "another event loop cannot run in the simulator: make the function `async def` and use await; the simulator "
-    "runs the event loop"
+    "runs the event loop. A thread may call `asyncio.run`; if a library creates the loop in another way, use its async "
+    "API or patch it"
 )
 SIGNAL = (
     "signals do not exist in the simulator: use `crash` to end a process, and `asyncio.sleep` or `time.sleep` to do "
