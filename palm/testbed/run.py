@@ -218,13 +218,12 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
     await asyncio.sleep(max(0, min(GRACE_PERIOD_NS, clock.limit_ns - real_clock.now)) / NANOSECONDS)
     # Allow time for the scenario's `eventually` checks to pass, but stop waiting as soon as they do.
     active = script.intervals()
-    until = min(
-        clock.limit_ns,
-        max(last_check_deadline(scenario, active), min(recovery_deadline(active), real_clock.now + SETTLE_NS)),
-    )
-    # Tasks, and threads that retry a request to a service, get as long as in the simulator.
-    if scenario.world.env.get(JOURNAL) or scenario.world.services:
+    recovered = min(clock.limit_ns, recovery_deadline(active), real_clock.now + SETTLE_NS)
+    until = min(clock.limit_ns, max(last_check_deadline(scenario, active), recovered))
+    if scenario.world.env.get(JOURNAL):  # tasks get as long as in the simulator
         await asyncio.sleep(max(0, until - real_clock.now) / NANOSECONDS)
+    elif scenario.world.services:  # a thread may still be retrying a request
+        await asyncio.sleep(max(0, recovered - real_clock.now) / NANOSECONDS)
     while real_clock.now < until and not await _has_settled(scenario, testbed, script):
         await asyncio.sleep(CHECK_INTERVAL_S)
 

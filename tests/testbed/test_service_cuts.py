@@ -315,6 +315,7 @@ script:
   - {id: cut, when: {event: mark, name: leading}, do: cut, link: one <-> db, for: 5s}
   - {id: restart, after: {step: cut, plus: 200ms}, do: service.down, service: db, for: 300ms}
 expect:
+  eventually: [{check: registered, servers: [first], within: 90s}]
   finally: [{check: custom, run: "cut_leader.py:check"}]
 """
 
@@ -326,3 +327,4 @@ def test_stale_leader_learns_of_a_restart_at_the_heal_and_the_run_awaits_its_thr
     (tmp_path / "restart.yaml").write_text(RESTART)
     result = run_in(world, tmp_path / "restart.yaml")
     assert result.verdict is Verdict.HOLDS, [check.why for check in result.checks]
+    assert world == "sim" or result.history.end_ns < 90e9, "it awaited the deadline of a check that had passed"
