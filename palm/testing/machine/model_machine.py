@@ -210,6 +210,7 @@ class ModelMachine(PalmMachine):
         super().begin(seed)
         if "cut-service" in self.faults:
             self.__definition.check_services(self._sim.services.names)
+            self._sim.has_generated_cuts = True
         self._palm_injector.slows_writes = True
         name, kind = self._sim.instance(self.names[0]).server, getattr(type(self).server, "kind", "")
         self.__callers = Callers(self._sim, name, kind, self._palm_injector, self.timeout_s, self.__definition)

@@ -258,6 +258,14 @@ def test_clock_jumps_only_if_selected():
         generate(type("Jumping", (machine,), {"faults": ["jump-clock"]}), 100)
 
 
+def test_generated_cuts_of_an_http_fake_get_no_advice():
+    machine = machine_with(faults=["cut-service"], palm_setup=lambda _, sim: sim.http("http://bank", lambda *_: []))()
+    machine.begin(1)
+    machine.cut_service(0, 0, "{0} <-> {1}")
+    machine.teardown()
+    assert not [note for note in notes.take_notes() if "HTTP fake" in note]
+
+
 def test_cut_of_a_service_finds_a_swallowed_timeout():
     machine = machine_with(
         server=servers.RedisKv, faults=["cut-service"], palm_setup=lambda _, sim: sim.redis("redis://cache")
