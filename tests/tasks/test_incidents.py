@@ -126,6 +126,7 @@ def test_unclear_commands_change_nothing_and_abbreviations_keep_their_meaning(ta
     add_failed(table, "a", "mail.send", raised("down"))
     for rest in "", "a --failed", "a --since 1h", "--server mail", "--failed --error ''", "--failed --since soon":
         assert exit_code(f"delete {rest}") == 2
+    assert exit_code("delete --failed --function ''") == exit_code("delete --failed --server ''") == 2
     assert exit_code("replay a --error other") == exit_code("delete a --n other") == 1
     assert exit_code("replay --all --s bank") == exit_code("replay --all --n other") == exit_code("ls --n other") == 0
     assert ids(table, "failed") == {"a"}
