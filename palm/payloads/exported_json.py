@@ -78,6 +78,11 @@ class _Expected:
         self.needs_integer = "integer" in kinds and kinds.isdisjoint({"number", "decimal"})
         self.rejects_quoted_integer = self.needs_integer and "string" not in kinds and not is_pydantic
         self.needs_time = kind_of(column_type) == "timestamp"  # msgspec's schema calls it a string
+        self._needs_visit = self.needs_integer or self.needs_time or not kinds.isdisjoint({"object", "array"})
+
+    def has_items_to_visit(self) -> bool:
+        """Whether an array here can hold an integer or a time. A vector of floats cannot, and may be long."""
+        return bool(self._named) or self.member(0)._needs_visit
 
     def member(self, key: str | int) -> _Expected:
         """Return the position of an object's field or an array's item. It is built late, because types can recurse."""
@@ -132,7 +137,7 @@ class _Walk:
         kind = type(value)
         if kind is dict:
             return {name: self.visit(item, expected.member(name), name) for name, item in value.items()}
-        if kind is list:
+        if kind is list and expected.has_items_to_visit():
             return [self.visit(item, expected.member(index), field) for index, item in enumerate(value)]
         if kind is msgspec.Raw and expected.needs_integer and (whole := _whole_number(value)) is not None:
             self.has_corrected = True

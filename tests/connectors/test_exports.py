@@ -1,5 +1,6 @@
 """Files as other tools export them give the right rows, a warning, or an error whose remedy works."""
 
+import cProfile
 import gzip
 import json
 import math
@@ -271,6 +272,22 @@ def test_only_the_positions_of_integers_are_corrected():
     leaf = b'{"either":2.0,"code":N,"choices":[N,N,2.00],"pairs":{"2.0":[N,2.0]},"children":[%b]}'
     row = leaf % (leaf % b"")
     assert review_row(row.replace(b"N", b"2.0"), json_codec_of(Tree)).corrected == row.replace(b"N", b"2")
+
+
+@dataclass
+class Embedded:
+    counts: list[int]
+    vector: list[float]
+
+
+def test_cost_of_a_correction_does_not_grow_with_a_vector():
+    codec, calls = json_codec_of(Embedded), []
+    for length in 1, 1, 500:  # the first row also builds the schema
+        row = b'{"counts":[N],"vector":[V],"unused":[V]}'.replace(b"V", b",".join([b"1.0"] * length))
+        with cProfile.Profile() as profile:
+            assert review_row(row.replace(b"N", b"2.0"), codec).corrected == row.replace(b"N", b"2")
+        calls.append(sum(entry.callcount for entry in profile.getstats()))
+    assert calls[2] < calls[1] + 500
 
 
 @given(
