@@ -69,6 +69,7 @@ ROWS = {
     "bucket_replace_direct": Row("bucket_tables", "Replacing those partitions, direct"),
     "bucket_replace_ordinary": Row("bucket_tables", "The same without `direct`"),
     "postgres_enqueue": Row("postgres_tasks", "Single enqueues"),
+    "retry_count_postgres": Row("retry_count", "Counting the retries among a million tasks in PostgreSQL"),
     "distant_one_slot_2ms": Row("distant_tasks", "Tasks of 100 ms in one slot, database 2 ms away"),
     "distant_eight_slots_2ms": Row("distant_tasks", "Tasks of 10 ms in eight slots, database 2 ms away"),
     "distant_functions_2ms": Row("distant_tasks", "Tasks of 100 ms for 20 functions, database 2 ms away"),
