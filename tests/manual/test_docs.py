@@ -157,7 +157,7 @@ def test_examples_return_the_values_in_their_comments(name: str, caplog: pytest.
     written = run_examples(name, blocks(ROOT / "docs" / f"{name}.md", "python"))
     assert written == RECIPE_OUTPUTS.get(name, {})
     warnings = [record.getMessage() for record in caplog.records if record.name == "palm.client.data"]
-    announced = 1 if name == "file-jobs" else 0  # in the middle of its correction in two layers
+    announced = 1 if name in ("file-jobs", "from-beam-spark") else 0  # a correction in two layers, and a join
     assert len(warnings) == announced, warnings
 
 

@@ -180,4 +180,5 @@ def test_beam_recipes_agree_with_duckdb_on_many_rows_with_skewed_keys(tmp_path, 
     found = differences_from_duckdb(tmp_path)
     assert {output: counts for output, counts in found.items() if counts[0] or not counts[1]} == {}
     warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert [text for text in warnings if "direct=True" not in text] == []  # that hint depends on the machine's speed
+    [warning] = [text for text in warnings if "direct=True" not in text]  # that hint depends on the machine's speed
+    assert warning.startswith("job 'join'") and "as in a join" in warning

@@ -287,7 +287,15 @@ INVALID_INPUT_IS_SAMPLED = Difference(
     ),
 )
 
+MISSING_COLUMN_IS_REPORTED = Difference(
+    "a CSV file that lacks a column gets a warning",
+    "0.14.0 silently gave a field its default if a later file had renamed its column. A join that reads different "
+    "files with one glob now logs that warning too, and keeps its rows.",
+    ("tests/manual/test_recipes.py::test_beam_recipes_agree_with_duckdb_on_many_rows_with_skewed_keys",),
+)
+
 ACCEPTED = (
+    MISSING_COLUMN_IS_REPORTED,
     INVALID_INPUT_IS_SAMPLED,
     ASYNCPG_IS_REDIRECTED,
     SQLITE_BELONGS_TO_ITS_THREAD,

@@ -78,8 +78,9 @@ class HeaderCheck:
         instead = f", and has {_listed(added)} instead" if added else ""
         return (
             f"{header.file!r} in {self._url} lacks {_listed(missing)} of the first file, {first.file!r}{instead}. A "
-            "field without a column gets its default, if it has one: correct the header. If the files have no header, "
-            "each loses its first row: name the columns with columns= (--columns in palm job), in a new job"
+            "field without a column gets its default, if it has one: correct the header, unless the files are meant "
+            "to differ, as in a join. If they have no header, each loses its first row: name the columns with columns= "
+            "(--columns in palm job), in a new job"
         )
 
 
