@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Annotated, Callable, Mapping, Sequence
 
 from palm.errors import did_you_mean
+from palm.scenario.fault_names import as_action, with_synonyms
 from palm.scenario.parsers import DURATION, FLAG, NAME, FieldKey, Parser, block_of, integer, list_of
 from palm.scenario.units import MS, S
 from palm.scenario.yaml_strict import Node, YamlMapping
@@ -120,10 +121,13 @@ def _read_mix(node: Node) -> Mapping[str, int]:
     if not isinstance(node, YamlMapping) or not node.entries:
         node.reject(MIX.expected)
     for name, value in node.entries.items():
-        if name not in FAULT_GENERATORS:
+        action = as_action(name)
+        if action != name and action in node.entries:
+            value.position.reject(f"{name} and {action} are the same fault; keep one of them")
+        if action not in FAULT_GENERATORS:
             hint = did_you_mean(name, FAULT_GENERATORS) or f"; choose from {', '.join(FAULT_GENERATORS)}"
             value.position.reject(f"{name!r:.80} is not an action that chaos can generate{hint}")
-    return MappingProxyType({name: WEIGHT.read(value) for name, value in node.entries.items()})
+    return MappingProxyType({as_action(name): WEIGHT.read(value) for name, value in node.entries.items()})
 
 
 MIX = Parser(
@@ -131,7 +135,7 @@ MIX = Parser(
     _read_mix,
     lambda: {
         "type": "object",
-        "properties": {name: dict(WEIGHT.schema()) for name in FAULT_GENERATORS},
+        "properties": {name: dict(WEIGHT.schema()) for name in with_synonyms(FAULT_GENERATORS)},
         "additionalProperties": False,
         "minProperties": 1,
     },

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Mapping
 
 from palm.scenario.actions import ACTIONS, Action
+from palm.scenario.fault_names import as_action, one_of_actions, with_synonyms
 from palm.scenario.parsers import (
     DURATION,
     NAME,
@@ -101,7 +102,7 @@ class Step:
     """
 
 
-ACTION_NAME = one_of("an action", ACTIONS)
+ACTION_NAME = one_of_actions("an action", ACTIONS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,7 +137,8 @@ def _read_step(node: Node) -> Step:
 
 def _schema() -> Mapping[str, Any]:
     """Return a schema with one variant per action, because the action determines the allowed keys."""
-    variants = variant_schemas("do", ACTIONS, _StepKeys)
+    actions = {name: ACTIONS[as_action(name)] for name in with_synonyms(ACTIONS)}
+    variants = variant_schemas("do", actions, _StepKeys)
     return {"anyOf": [{**variant, **exactly_one("at", "after", "when")} for variant in variants]}
 
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import Any, Collection, Iterator, Mapping
 
 from palm.scenario.document import Tree, quote, unquote
+from palm.scenario.fault_names import with_synonyms
 from palm.scenario.targets import covers, parse_link
 from palm.scenario.units import format_duration
 
 Step = dict[str, Any]  # a tree: the keys of one step
 
-_STOPPING_ACTIONS = ("crash", "drain", "upgrade")
+_STOPPING_ACTIONS = with_synonyms(("crash", "drain", "upgrade"))
 _STEP_REFERENCE_KEYS = ("after", "during")
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, ClassVar, NoReturn, Sequence
 
 from palm.scenario.actions.report_text import ReportText
 from palm.scenario.distributions import DELAY
+from palm.scenario.fault_names import one_of_actions
 from palm.scenario.parsers import DURATION, NAME, SIGNED_DURATION, FieldKey, integer, one_of, scalar
 from palm.scenario.primitives import (
     A,
@@ -273,7 +274,7 @@ class MarkFault:
         "a fault was set at the mark {}", "call triggered it", "calls triggered it"
     )
     name: Annotated[str, FieldKey("name", NAME)]
-    effect: Annotated[str, FieldKey("effect", one_of("a fault effect", ["fail", "crash", "wait"]))]
+    effect: Annotated[str, FieldKey("effect", one_of_actions("a fault effect", ["fail", "crash", "wait"]))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     by_ns: Annotated[int, FieldKey("by", DURATION)] = 0
     times: Annotated[int, FieldKey("times", integer(1, 10**6))] = 1

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from palm.scenario.actions.report_text import ReportText
+from palm.scenario.fault_names import one_of_actions
 from palm.scenario.parsers import DURATION, NAME, TEXT, FieldKey, integer, one_of
 from palm.sim.services.service import Service
 
@@ -72,7 +73,7 @@ class Intercept:
         "a fault was set at the operation {}", "operation triggered it", "operations triggered it"
     )
     effect: Annotated[str, FieldKey("effect", TEXT)]
-    fault: Annotated[str, FieldKey("fault", one_of("a fault", ["crash", *TIMED_FAULTS, *REQUEST_FAULTS]))]
+    fault: Annotated[str, FieldKey("fault", one_of_actions("a fault", ["crash", *TIMED_FAULTS, *REQUEST_FAULTS]))]
     phase: Annotated[str, FieldKey("phase", one_of("a phase", ["before", "after"]))] = "before"
     nth: Annotated[int, FieldKey("nth", integer(1, 10**9))] = 1
     server: Annotated[str | None, FieldKey("server", NAME)] = None

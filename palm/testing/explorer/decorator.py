@@ -11,6 +11,7 @@ from typing import Any, overload
 
 from palm.errors import BadRequest, did_you_mean
 from palm.runtime.user_code.declarations.introspection import lazy_signature
+from palm.scenario.fault_names import as_fault
 from palm.testing.explorer import examples
 from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, FailedRun, Options
 from palm.testing.explorer.session import Session, WeakTestWarning
@@ -68,7 +69,7 @@ def explore(
             continues for up to 30 s in all, until each line that commits, writes a file or sends a request has had a
             kill in some example.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
-            `slow`, `refuse` and `lose-reply`.
+            `slow`, `refuse` and `lose-reply`. `crash` means `kill`, and `freeze` means `pause`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been
             tried.
         pause_s: How many seconds a `pause` or `slow` fault lasts. PALM considers a process dead once it has been
@@ -94,13 +95,13 @@ def explore(
     See docs/testing.md#rules for the search, the budget, and the errors that do not fail a run.
     """
     for fault in [faults] if isinstance(faults, str) else faults:
-        if fault not in FAULTS:
+        if as_fault(fault) not in FAULTS:
             raise BadRequest(f"unknown fault {fault!r}{did_you_mean(fault, FAULTS)}; choose from {', '.join(FAULTS)}")
     if not (budget_s > 0 and pause_s > 0):
         raise BadRequest(f"budget_s and pause_s must be above 0, not {budget_s!r} and {pause_s!r}")
     if test is not None and not callable(test):
         raise BadRequest(f"explore takes its options by name, as in explore(budget_s={test!r})")
-    chosen = {faults} if isinstance(faults, str) else set(faults)
+    chosen = {as_fault(faults)} if isinstance(faults, str) else set(map(as_fault, faults))
     options = Options(budget_s=budget_s, seed=seed, faults=chosen, pairs=pairs, pause_s=pause_s)
     decorate = partial(_decorate, options=options, sim_options={"registry": registry, "can_be_secure": can_be_secure})
     return decorate if test is None else decorate(test)

@@ -12,6 +12,7 @@ from palm.errors import BadRequest, HandlerFailed, did_you_mean
 from palm.messaging.remote import RemoteMethod, inspect_method
 from palm.payloads.codecs import encode_value, form_of_value
 from palm.runtime.user_code.declarations.signatures import default_name
+from palm.scenario.fault_names import as_action
 from palm.sim.timeline.functions import error_classes_of, full_name_of
 from palm.testing.machine.earlier_results import references
 from palm.testing.machine.history import Call, describe
@@ -41,7 +42,7 @@ class Definition:
         self.server_name = default_name(machine.server.__name__)
         self._functions = {name: self._find_function(machine.server, name) for name in calls}
         check_model(machine.model, calls)
-        self._read_names("faults", machine.faults, FAULTS)
+        self._read_names("faults", machine.faults, dict.fromkeys([*FAULTS, *map(as_action, FAULTS)]))
         self.repeats = self._read_names("repeats", machine.repeats, calls)
         classes = machine.may_raise
         classes = [classes] if isinstance(classes, type | str) else classes

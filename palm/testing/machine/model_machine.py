@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 
 from palm.errors import BadRequest
+from palm.scenario.fault_names import as_fault
 from palm.sim.kernel import NANOSECONDS
 from palm.testing import rules
 from palm.testing.machine.callers import Callers
@@ -55,7 +56,7 @@ _CLOSING_CALLS = st.runner().flatmap(lambda machine: st.fixed_dictionaries(dict(
 
 
 def _needs_fault(name: str) -> Callable[[Rule], Rule]:
-    return precondition(lambda machine: name in machine.faults)
+    return precondition(lambda machine: name in map(as_fault, machine.faults))
 
 
 class ModelMachine(PalmMachine):
@@ -71,7 +72,7 @@ class ModelMachine(PalmMachine):
             `ApplicationError`. See docs/property-tests.md#writing-a-model.
         calls: A Hypothesis strategy for the payloads of each function, by the function's name.
         faults: The kinds of fault. The default is `kill`, `pause`, `delay` and `cut`, and the others are `jump-clock`
-            and `cut-service`.
+            and `cut-service`. `crash` means `kill`, and `freeze` means `pause`.
         repeats: The names of the functions that may take effect again when PALM runs them again for the same call.
         may_raise: The classes of the exceptions that a function may raise without a fault, such as a deadlock. Any
             other fails the test, unless it is an `ApplicationError`, or comes after a fault and before the final calls.
@@ -198,7 +199,7 @@ class ModelMachine(PalmMachine):
     @classmethod
     def _palm_step_fault_kinds(cls) -> set[str]:
         cuts = {name for name, method in (("cut", cls.cut), ("cut-service", cls.cut_service)) if is_built_in(method)}
-        return (super()._palm_step_fault_kinds() | cuts).intersection(cls.faults)
+        return (super()._palm_step_fault_kinds() | cuts).intersection(map(as_fault, cls.faults))
 
     # -- rules --------------------------------------------------------------------------------------------------------
 

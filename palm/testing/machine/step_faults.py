@@ -14,6 +14,7 @@ from math import inf
 from hypothesis import strategies as st
 
 from palm.runtime.user_code.envelope import CURRENT, Envelope
+from palm.scenario.fault_names import as_fault
 from palm.sim.timeline.model import CALL, RETURN, START, STORE, STORE_NOT_READY, Execution, Step
 from palm.sim.user_code.effects import Delay, Effect, Fault, Phase
 from palm.testing.faults import has_last_replica
@@ -98,7 +99,7 @@ class StepInjector(Injector):
 
         Without a trace id, the steps of all functions count, and the fault replaces any other that is still waiting.
         """
-        self._pending[trace] = _Pending(*fault)
+        self._pending[trace] = _Pending(as_fault(fault[0]), *fault[1:])
 
     def cancel_pending(self) -> None:
         self._pending.clear()
