@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import subprocess
 import textwrap
 from pathlib import Path
 
 import pytest
 
+from tests.support.cluster import cluster
 from tests.support.pages import DOCS, code_blocks, file_name
 from tests.support.tools import require
 from tests.support.users_project import command
@@ -84,13 +88,12 @@ state.teardown()
 
 @pytest.fixture
 def report_of_the_readme(tmp_path: Path) -> str:
-    """Saves the README's files, and gives the report that it shows."""
+    """Saves the README's files, and gives its first report."""
     blocks = code_blocks((DOCS.parent / "README.md").read_text(encoding="utf-8"))
     for language, text in blocks:
         if language == "python":
             (tmp_path / file_name(text)).write_text(text)
-    [report] = [text for language, text in blocks if language == "text"]
-    return report
+    return next(text for language, text in blocks if language == "text")
 
 
 def test_example_of_the_readme_gives_the_shown_report(report_of_the_readme: str, tmp_path: Path) -> None:
@@ -103,3 +106,44 @@ def test_model_of_the_readme_finds_the_bug(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(100) + UNSHRUNK_MACHINES)
     done = command(tmp_path, "pytest test_likes.py")
     assert done.returncode == 1 and "which no order of the calls explains" in done.stdout, done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_readme_runs_as_written_in_a_clone_of_the_last_commit(tmp_path: Path) -> None:
+    clone, folder = tmp_path / "palm", tmp_path / "likes"
+    subprocess.run(["git", "clone", "--quiet", DOCS.parent, clone], check=True)
+    blocks = code_blocks((clone / "README.md").read_text(encoding="utf-8"))
+    in_clone, install, terminals = (text for language, text in blocks if language == "sh")
+    server, test = (text for language, text in blocks if language == "python")
+    loop, increment = (textwrap.indent(text, "    ") for language, text in blocks if language == "py")
+    race, crash = (text for language, text in blocks if language == "text")
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PYTEST", "PALM"))}
+    activate = f"source '{clone}/.venv/bin/activate'\n"
+
+    def shell(script: str, cwd: Path, exit_code: int = 0) -> str:
+        done = subprocess.run(["bash", "-ec", script], cwd=cwd, env=variables, capture_output=True, text=True)
+        assert done.returncode == exit_code, done.stdout + done.stderr
+        return done.stdout
+
+    # The test command would install every extra, and so hide a dependency that `testing` lacks.
+    shell(in_clone.replace("bash tools/test.sh", ""), clone)
+    assert shell(install + "pwd; which pytest", clone).splitlines()[-2:] == [str(folder), f"{clone}/.venv/bin/pytest"]
+    for text in (server, test):
+        (folder / file_name(text)).write_text(text)
+
+    serve, call = terminals.splitlines()
+    with cluster() as running:
+        connect = f"{activate}export PALM_ETCD={running.endpoint}\n"  # the default port may be another cluster's
+        with subprocess.Popen(["bash", "-ec", f"{connect}exec {serve}"], cwd=folder, env=variables) as process:
+            try:
+                assert shell(connect + call, folder) == "1"
+            finally:
+                process.send_signal(signal.SIGTERM)
+
+    before_method = server.partition("    def like")[0]
+    story = [(server, 1, race), (before_method + loop, 1, crash), (before_method + increment, 0, "1 passed")]
+    for source, exit_code, report in story:
+        (folder / "likes.py").write_text(source)
+        output = shell(activate + "pytest test_likes.py", folder, exit_code)
+        assert all(line in output for line in report.splitlines()), output
