@@ -114,7 +114,8 @@ def make_parser(loaded: Collection[str], *, lists_all: bool = True) -> CommandPa
     parser = parser_class(
         prog="palm",
         description="Clusters of streaming RPC servers that lose no message.\n"
-        "To find races in a web application, run `pytest --palm-check`.",
+        "To test under faults, use a model for a server's calls, `@explore` for your own\n"
+        "assertion, and a scenario for a cluster. See docs/testing.md.",
         epilog=overview() if lists_all else None,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
