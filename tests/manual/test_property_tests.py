@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import cluster
-from tests.support.pages import DOCS, code_blocks, file_name
+from tests.support.pages import DOCS, code_blocks, file_name, matches
 from tests.support.tools import require
 from tests.support.users_project import command
 
@@ -81,7 +81,7 @@ SHRUNK_STEPS_OF_THE_README = """
 from test_likes import LikesUnderFaults
 
 state = LikesUnderFaults()
-state.begin(seed=0, calls=[(0, "like", {}, None), (1, "like", {}, None)], closing={"like": {}})
+state.begin(seed=0, calls={}, closing={{"like": {{}}}})
 state.teardown()
 """
 
@@ -97,8 +97,21 @@ def report_of_the_readme(tmp_path: Path) -> str:
 
 
 def test_example_of_the_readme_gives_the_shown_report(report_of_the_readme: str, tmp_path: Path) -> None:
-    (tmp_path / "steps.py").write_text(SHRUNK_STEPS_OF_THE_README)
+    (tmp_path / "steps.py").write_text(
+        SHRUNK_STEPS_OF_THE_README.format([(0, "like", {}, None), (1, "like", {}, None)])
+    )
     assert report_of_the_readme in command(tmp_path, "steps").stderr
+
+
+@pytest.mark.usefixtures("report_of_the_readme")
+def test_first_fix_of_the_readme_gives_the_shown_report(tmp_path: Path) -> None:
+    blocks = code_blocks((DOCS.parent / "README.md").read_text(encoding="utf-8"))
+    loop, _ = (textwrap.indent(text, "    ") for language, text in blocks if language == "py")
+    _, report = (text for language, text in blocks if language == "text")
+    server = tmp_path / "likes.py"
+    server.write_text(server.read_text().partition("    def like")[0] + loop)
+    (tmp_path / "steps.py").write_text(SHRUNK_STEPS_OF_THE_README.format([(0, "like", {}, ("kill", 0, 8))]))
+    assert matches(f"...{report}...", command(tmp_path, "steps").stderr)
 
 
 @pytest.mark.usefixtures("report_of_the_readme")
@@ -112,7 +125,7 @@ def test_model_of_the_readme_finds_the_bug(tmp_path: Path) -> None:
 @pytest.mark.timeout(1200)
 def test_readme_runs_as_written_in_a_clone_of_the_last_commit(tmp_path: Path) -> None:
     clone, folder = tmp_path / "palm", tmp_path / "likes"
-    subprocess.run(["git", "clone", "--quiet", DOCS.parent, clone], check=True)
+    subprocess.run([require("git"), "clone", "--quiet", DOCS.parent, clone], check=True)
     blocks = code_blocks((clone / "README.md").read_text(encoding="utf-8"))
     in_clone, install, terminals = (text for language, text in blocks if language == "sh")
     server, test = (text for language, text in blocks if language == "python")
@@ -142,8 +155,12 @@ def test_readme_runs_as_written_in_a_clone_of_the_last_commit(tmp_path: Path) ->
                 process.send_signal(signal.SIGTERM)
 
     before_method = server.partition("    def like")[0]
-    story = [(server, 1, race), (before_method + loop, 1, crash), (before_method + increment, 0, "1 passed")]
-    for source, exit_code, report in story:
+    # The seed is random, as it is for a reader. It decides which client is first, and which fault repeats the call.
+    story = [
+        (server, 1, race.splitlines()[0]),
+        (before_method + loop, 1, crash.splitlines()[-1]),
+        (before_method + increment, 0, "1 passed"),
+    ]
+    for source, exit_code, verdict in story:
         (folder / "likes.py").write_text(source)
-        output = shell(activate + "pytest test_likes.py", folder, exit_code)
-        assert all(line in output for line in report.splitlines()), output
+        assert verdict in shell(activate + "pytest test_likes.py", folder, exit_code)
