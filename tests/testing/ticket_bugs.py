@@ -49,6 +49,8 @@ _ORDER = '{"id": "ann", "seats": 2}'
 COMMANDS = {
     "Plain test": "pytest test_tickets.py::test_a_day_and_a_night",
     "Scenario": "palm simulate bad-day.yaml",
+    "`palm simulate --explore`": "palm simulate quiet-day.yaml --explore",
+    "Model": "pytest test_tickets.py::TestModel --hypothesis-seed=0",
     "`explore`": "pytest test_tickets.py::test_a_fault_at_any_step",
     "`PalmMachine`": "pytest test_tickets.py::test_any_sequence_of_faults --hypothesis-seed=0",
     "`palm check`": f"palm check tickets.py --setup ticket_fixtures:prepare --only-required --call order '{_ORDER}'",
@@ -78,7 +80,8 @@ def verdict_of(method: str, bug: Bug | None, folder: Path) -> str:
         return "passes"
     if run.returncode == 0:
         return "asks" if re.search(rf"^question: .*\b{bug.function}\b", output, re.MULTILINE) else "misses"
-    assert re.search(rf"AssertionError: {bug.symptom}|^error: .*\b{bug.function}\b", output, re.MULTILINE), output
+    blames = rf"^error: .*\b{bug.function}\b|\b{bug.function}\(.* which no order of the calls explains"
+    assert re.search(rf"AssertionError: {bug.symptom}|{blames}", output, re.MULTILINE), output
     return "**finds**"
 
 
