@@ -17,6 +17,7 @@ from palm.testing.machine.history import Call, describe
 _INDEXES = (-1, -1, -2, -3)
 """Calls conflict only if they often use the same result, so the latest one is preferred."""
 _ABSENT = object()
+_ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 def result_of(function: str, field: str | int | None = None) -> st.SearchStrategy[Any]:
@@ -24,7 +25,7 @@ def result_of(function: str, field: str | int | None = None) -> st.SearchStrateg
 
     It can be a whole payload, or be anywhere in its dicts, lists, tuples, sets and dataclasses. When the call is made,
     it gets one of the function's three latest results. Different fields in one payload come from the same result, and
-    a repeated field may come from another.
+    a repeated field may come from another. For a pydantic model, generate a dict of its fields.
 
     Results that are None, lack the field or have None in it are skipped. If that leaves none, the call is left out.
 
@@ -140,11 +141,13 @@ def _substitute(value: Any, convert: Callable[[Result], object]) -> Any:
     if isinstance(value, Result):
         return convert(value)
     items = _items_of(value)
+    if _ATOMS.issuperset(map(type, items)):  # a payload may be a long list of numbers
+        return value
     converted = [_substitute(item, convert) for item in items]
     if all(map(is_, items, converted)):
         return value
     if isinstance(value, dict):
-        return dict(converted)
+        return dict(zip(converted, converted[len(value) :], strict=False))
     if is_dataclass(value):
         value = copy(value)
         for field, item in zip(fields(value), converted, strict=True):
@@ -155,7 +158,7 @@ def _substitute(value: Any, convert: Callable[[Result], object]) -> Any:
 
 def _items_of(value: object) -> list[object]:
     if isinstance(value, dict):
-        return list(value.items())
+        return [*value, *value.values()]
     if is_dataclass(value):
         return [getattr(value, field.name, None) for field in fields(value)]
     return list(value) if isinstance(value, list | tuple | set | frozenset) else []

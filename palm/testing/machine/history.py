@@ -124,7 +124,9 @@ def arguments_of(payload: Any) -> dict[Any, Any]:
 
 def key_of(payload: object) -> str:
     """Return a text that is equal for equal payloads. Hypothesis shuffles the keys of `fixed_dictionaries`."""
-    return repr(dict(sorted(payload.items(), key=repr)) if isinstance(payload, Mapping) else payload)
+    return repr(
+        dict(sorted(payload.items(), key=lambda item: repr(item[0]))) if isinstance(payload, Mapping) else payload
+    )
 
 
 def as_line(value: object) -> str:

@@ -7,10 +7,14 @@ from collections.abc import Callable
 from typing import Any
 
 from hypothesis import core
+from hypothesis.control import current_build_context
 from hypothesis.reporting import with_reporter as with_reporter
 from hypothesis.stateful import initialize, precondition, rule
 from hypothesis.vendor.pretty import pretty as pretty
 
+UUIDS_KEY = "hypothesis.strategies.uuids.generator"
+"""The key of the shared generator by which `st.uuids` avoids duplicates."""
+_REGEX_KEY = "hypothesis.regex.group_cache"  # it is emptied for each string
 _RULE_MARKERS: dict[str, Any] = {"hypothesis_stateful_rule": rule, "hypothesis_stateful_initialize_rule": initialize}
 _SEED, _BLOB = "_hypothesis_internal_use_seed", "_hypothesis_internal_use_reproduce_failure"
 
@@ -33,6 +37,13 @@ def with_rule_of(method: object, function: Callable[..., None]) -> Callable[...,
     for condition in original.preconditions:
         function = precondition(condition)(function)
     return function
+
+
+def shared_keys() -> set[object]:
+    """Return the keys of the `shared` strategies that the running example has used."""
+    data = current_build_context().data
+    old_draws = getattr(data, "_hypothesis_shared_strategies", ())
+    return set(getattr(data, "_shared_strategy_draws", old_draws)) - {_REGEX_KEY}
 
 
 def copy_seed(machine: type, factory: object) -> None:

@@ -341,8 +341,9 @@ class ModelMachine(PalmMachine):
     def __count(self, example: Passed) -> None:
         """Count an example that Hypothesis has run rule by rule, or whose steps were pasted into a test."""
         if currently_in_test_context():
-            own = ", ".join(_own_steps(type(self)))
-            reason = f"the machine has its own rules or steps ({own})" if own else "only the machine's TestCase has one"
+            reason = "run_state_machine_as_test cannot make one: use the machine's TestCase"
+            if own := _own_steps(type(self)):
+                reason = f"the machine has its own rules or steps ({', '.join(own)})"
             self.__tally.sweep = f"there was no sweep, because {reason}"
         self.__tally.add(example)
 

@@ -91,8 +91,8 @@ class PalmMachine(RuleBasedStateMachine):
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
         palm_strict: If True, faults also land inside functions, and each instance has its own globals. A message for
             which `expected` names a result must then have it, unless the message fails after a fault.
-        palm_packages: The import names of installed packages of which each instance gets its own globals, as it then
-            does of your modules. By default, all instances share the globals of libraries.
+        palm_packages: The import names of installed packages. Each instance gets its own globals of these packages and
+            of your modules. By default, all instances share the globals of libraries.
         palm_headers: The headers of the jobs, as a dict. To log in, define a method that returns the dict instead. It
             runs once in each example, after the servers have started, and its result replaces it.
         durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store

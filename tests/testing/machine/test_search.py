@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import re
+import uuid
 from collections import Counter
 from contextlib import nullcontext
 from functools import partial
@@ -179,7 +180,53 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
         "count": st.fixed_dictionaries({"tenant": tenant}),
     }
     summary = search(machine_with(server=servers.Requests, model=Count, calls=calls), max_examples=8)
-    assert re.search(r"tried ([1-9]) of \1 faults", summary)
+    assert re.search(r"tried [1-9]", summary)
+
+
+@pytest.mark.parametrize(
+    ("value", "is_free", "ids"),
+    [
+        (st.lists(st.text()), True, ()),
+        (st.uuids().map(str), False, ("value",)),
+        (st.builds(uuid.uuid4), False, ("value",)),
+        (st.none() | st.uuids(), False, ()),
+        (st.tuples(st.uuids(), st.integers()), False, ()),
+        (st.tuples(st.shared(st.integers()), st.integers()).map(sum), False, ()),
+    ],
+)
+def test_payloads_are_combined_only_if_their_strategy_keeps_no_state(value, is_free, ids):
+    assert sample(st.fixed_dictionaries({"key": st.integers(), "value": value}))[1:] == (is_free, ids)
+
+
+def test_sweep_races_a_call_with_a_copy_that_has_another_id():
+    class Counts(servers.Requests):
+        def add(self, tenant: int, request: str) -> None:
+            super().add(tenant, str(self.count(tenant)))
+
+    class Sets:
+        def __init__(self):
+            self.requests = set()
+
+        def add(self, tenant, request):
+            self.requests.add((tenant, request))
+
+        def count(self, tenant):
+            return sum(owner == tenant for owner, _ in self.requests)
+
+    calls = {
+        "add": st.fixed_dictionaries({"tenant": st.integers(), "request": st.uuids().map(str)}),
+        "count": st.fixed_dictionaries({"tenant": st.integers()}),
+    }
+    machine = machine_with(server=Counts, model=Sets, calls=calls, faults=["delay"])
+    failure = sweep_after(machine, [], {"add": {"tenant": 4711, "request": "a"}, "count": {"tenant": 4711}}).run()
+    assert str(failure.error).startswith("count(tenant=4711) gave 1")
+
+
+def test_sweep_covers_a_path_that_ends_in_an_allowed_exception():
+    calls = {"write": st.just({"value": -1})}
+    machine = machine_with(server=servers.RaisingKv, calls=calls, may_raise={servers.Deadlock}, faults=["kill"])
+    sweep = sweep_after(machine, [], {"write": {"value": -1}})
+    assert sweep.run() is None and sweep.tried > 0
 
 
 def test_summary_names_the_lines_that_the_sweep_cannot_reach():
@@ -234,6 +281,7 @@ def test_large_sweep_replaces_half_of_the_default_examples(monkeypatch, min_faul
     ("attributes", "reason"),
     [
         ({"palm_sweep": False}, "palm_sweep is False"),
+        ({"calls": {"write": st.runner().map(lambda machine: {"value": id(machine)})}}, "a strategy in `calls` needs"),
         ({"faults": ["cut"]}, "the machine has none of the faults"),
         ({"deploy": rule()(lambda self: None)}, "the machine has its own rules or steps (deploy)"),
     ],

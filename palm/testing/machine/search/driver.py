@@ -44,6 +44,8 @@ class Search:
         self._options = options
         self._progress = progress
         self._samples = {name: sample(strategy) for name, strategy in machine.calls.items()}
+        self._can_replay = all(samples.payloads for samples in self._samples.values())
+        """False if the payloads depend on the machine's instance, and so would be wrong for another."""
         self._tally = ModelTally(machine)
         self._sweep: Sweep | None = None
         if reason := self._reason_for_no_sweep():
@@ -51,7 +53,7 @@ class Search:
         else:
             self._sweep = Sweep(machine, self._samples, self._replay_for_sweep)
         self._saved: SavedSteps | None = None
-        if options.database is not None and not ignores_database(machine):
+        if self._can_replay and options.database is not None and not ignores_database(machine):
             self._saved = SavedSteps(options.database, machine, self._samples)
         self._reserve: list[list[Step]] = []
         """The second half of the examples. Another run of Hypothesis with the same seed would repeat the first."""
@@ -69,6 +71,8 @@ class Search:
     def _reason_for_no_sweep(self) -> str:
         if not self._machine.palm_sweep:
             return "palm_sweep is False"
+        if not self._can_replay:
+            return "a strategy in `calls` needs the machine, as st.runner does"
         if FAULT_KINDS.isdisjoint(self._machine._palm_step_fault_kinds()):
             return "the machine has none of the faults kill, pause and delay"
         return "" if Phase.generate in self._options.phases else "the phase `generate` is off"
@@ -97,11 +101,15 @@ class Search:
                 return
             outcome = run_steps(state, steps)
             if isinstance(outcome, Failure):
-                failures.append(outcome)
+                if not failures and Phase.shrink in settings().phases:
+                    show_first_failure(self._machine.__name__, outcome.error)
+                failures[:] = [outcome]
                 raise outcome.error
             self._count(steps, outcome)
 
-        phases = set(self._options.phases) - {Phase.shrink, Phase.explain}
+        phases = set(self._options.phases)
+        if self._can_replay:
+            phases -= {Phase.shrink, Phase.explain}
         try:
             for_each_example(self._machine, settings(self._options, phases=phases, report_multiple_bugs=False), test)
         except failure_classes() as error:
@@ -150,7 +158,7 @@ class Search:
         __tracebackhide__ = True
         failure = first
         self._save(first)  # the user may interrupt shrinking
-        if Phase.shrink in self._options.phases:
+        if self._can_replay and Phase.shrink in self._options.phases:
             failure = self._shrink(first)
             self._save(failure)
         Recording.latest = failure.recording  # pytest's report and its HTML show this simulation

@@ -51,15 +51,14 @@ def writes_of(call: Call) -> list[Step]:
 
 
 def paths_in(history: Sequence[Call], model: Model) -> Iterator[tuple[Path, list[Call]]]:
-    """Yield the path of each answered call, with the earlier calls that may have led to it, and then that call."""
+    """Yield the path of each call, with the earlier calls that may have led to it, and then that call."""
     sources = {source for call in history for source in call.sources}
     state, earlier = model.start, list[Call]()
     for call in sorted(history, key=lambda call: (call.ended_ns, call.returned or 0)):
         after = model.state_after(state, call)
         sites = frozenset(map(site_of, writes_of(call)))
-        if call.error is None:
-            refusal = "" if call.has_result else describe(call.answer)
-            yield Path(call.function.name, sites, refusal, after != state), [*earlier, call]
+        refusal = "" if call.has_result else describe(call.error or call.answer)
+        yield Path(call.function.name, sites, refusal, after != state), [*earlier, call]
         if sites or after != state or call in sources:
             earlier.append(call)
         state = after

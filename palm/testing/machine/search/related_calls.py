@@ -6,12 +6,12 @@ cannot, as for a method that judges its result, the payload with the most equal 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from palm.testing.machine.earlier_results import NoResult, pinned, resolve
-from palm.testing.machine.history import Call, arguments_of, key_of
+from palm.testing.machine.history import Call, arguments_of
 from palm.testing.machine.model import Model
 from palm.testing.machine.snapshots import Snapshot
 
@@ -20,7 +20,7 @@ MAX_CANDIDATES = 8
 
 
 class RelatedCalls:
-    """The payloads for the calls around the last of `calls`, the target.
+    """The payloads for the calls around the last of `calls`, the target. The `ids` arguments are ignored.
 
     Attributes:
         closing: The payload of each function's final call.
@@ -31,12 +31,14 @@ class RelatedCalls:
         calls: Sequence[Call],
         model: Model,
         payloads: Mapping[str, Sequence[Any]],
+        ids: Mapping[str, Collection[str]],
         create_call: Callable[[str, Any], Call],
     ) -> None:
         self._calls, self._target = calls, calls[-1]
         self._model = model
         self._create_call = create_call
-        self._arguments = [_arguments(call) for call in reversed(calls)]
+        self._ids = ids
+        self._arguments = [self._arguments_of(call) for call in reversed(calls)]
         self._before = model.state_after(model.start, *calls[:-1])
         self._after = model.state_after(self._before, self._target)
         self._readers: list[Call] = []
@@ -68,16 +70,16 @@ class RelatedCalls:
         return [pinned(best, self._calls)] if may_write else []
 
     def _candidates(self, function: str, payloads: Iterable[Any], history: Sequence[Call]) -> list[Call]:
-        distinct: dict[str, Call] = {}
+        distinct: dict[frozenset[object], Call] = {}
         for payload in payloads:
             call = self._create_call(function, payload)
             with suppress(NoResult):
                 resolve(call, history)
-                distinct.setdefault(key_of(call.payload), call)
-        return sorted(distinct.values(), key=self._similarity, reverse=True)[:MAX_CANDIDATES]
+                distinct.setdefault(frozenset(self._arguments_of(call)), call)
+        nearest = sorted(distinct.items(), key=lambda item: self._similarity(*item), reverse=True)
+        return [call for _, call in nearest[:MAX_CANDIDATES]]
 
-    def _similarity(self, call: Call) -> list[int]:
-        own = _arguments(call)
+    def _similarity(self, own: frozenset[object], call: Call) -> list[int]:
         return [self._target in call.sources, *(len(own & arguments) for arguments in self._arguments)]
 
     def _sees_target(self, call: Call) -> bool:
@@ -98,8 +100,8 @@ class RelatedCalls:
     def _final_answers(self, state: Snapshot) -> list[object]:
         return [self._model.predict(state, reader) for reader in self._readers]
 
-
-def _arguments(call: Call) -> set[object]:
-    """A value also counts without its name, because one function's `source` is another's `account`."""
-    named = {name: repr(value) for name, value in arguments_of(call.payload).items()}
-    return {*named.items(), *named.values()}
+    def _arguments_of(self, call: Call) -> set[object]:
+        """A value also counts without its name, because one function's `source` is another's `account`."""
+        ids = self._ids[call.function.name]
+        named = {name: repr(value) for name, value in arguments_of(call.payload).items() if name not in ids}
+        return {*named.items(), *named.values()}

@@ -6,37 +6,77 @@ model may rely on `st.uuids` never to repeat an id within an example, or on `st.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Sequence
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from hypothesis import HealthCheck, Phase, Verbosity, given, seed, settings
 from hypothesis import strategies as st
 
-from palm.testing.machine.history import arguments_of, key_of
+from palm.testing.machine.history import key_of
+from palm.testing.machine.hypothesis_internals import UUIDS_KEY, shared_keys
 
 EXAMPLES, PAYLOADS_PER_EXAMPLE = 20, 3
+MAX_CHARACTERS = 200_000
+"""The total size of a function's samples. Comparing large payloads would take longer than simulating them."""
 
 
 class Samples(NamedTuple):
-    """Payloads of one function by their `key_of`, simplest first. If `is_free`, any of them fits into any example."""
+    """Payloads of one function.
+
+    Attributes:
+        payloads: The samples by their `key_of`, simplest first. There are none if the strategy needs its machine.
+        is_free: Whether any payload fits into any example.
+        ids: The arguments that never repeat, if the payloads are free apart from those.
+    """
 
     payloads: dict[str, Any]
-    is_free: bool
+    is_free: bool = False
+    ids: tuple[str, ...] = ()
+
+    def with_unused_ids(self, payload: Any, used: set[object]) -> Any:
+        """Return the payload, with the ids of a sample if its own are in `used`. Raises `NoIdsLeft`."""
+        if not self.ids:
+            return payload
+        for donor in (payload, *self.payloads.values()):
+            ids = {name: donor[name] for name in self.ids}
+            if used.isdisjoint(ids.values()):
+                used.update(ids.values())
+                return payload | ids
+        raise NoIdsLeft
+
+
+class NoIdsLeft(Exception):
+    """An example needs more distinct ids than the samples have."""
 
 
 def sample(strategy: st.SearchStrategy[Any]) -> Samples:
-    examples = _generate(st.tuples(*[strategy] * PAYLOADS_PER_EXAMPLE))
-    if not examples:
-        return Samples({}, is_free=False)
-    simplest = examples[0]  # Hypothesis begins with it
-    others = sorted((payload for example in examples for payload in example), key=_simplicity)
-    can_repeat = len(set(map(key_of, simplest))) == 1
-    payloads = {key_of(payload): payload for payload in (simplest[0], *others)}
-    return Samples(payloads, is_free=can_repeat and not _has_shared_argument(examples))
+    try:
+        drawn, shared = _generate(strategy)
+    except Exception:  # as for `st.runner`; the random examples report any real error
+        return Samples({})
+    simplest = drawn[:PAYLOADS_PER_EXAMPLE]  # Hypothesis begins with its simplest example
+    payloads = dict([drawn[0], *sorted(drawn, key=lambda item: (len(item[0]), item[0]))])
+    if not shared and len(dict(simplest)) == 1:
+        return Samples(payloads, is_free=True)
+    if shared <= {UUIDS_KEY}:
+        return Samples(payloads, ids=_ids_in([payload for _, payload in drawn]))
+    return Samples(payloads)
 
 
-def _generate(strategy: st.SearchStrategy[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    examples = []
+def _ids_in(payloads: Sequence[Any]) -> tuple[str, ...]:
+    """Return the arguments that differ even in the simplest example, if all of them are plain values in a dict."""
+    if not all(type(payload) is dict for payload in payloads):
+        return ()
+    first, second = payloads[:2]
+    names = tuple(sorted(name for name in first if repr(first[name]) != repr(second.get(name))))
+    is_plain = all(isinstance(payload.get(name), str | bytes | int | UUID) for payload in payloads for name in names)
+    return names if is_plain else ()
+
+
+def _generate(strategy: st.SearchStrategy[Any]) -> tuple[list[tuple[str, Any]], set[object]]:
+    """Return payloads with their keys, and the keys of the `shared` strategies that they have used."""
+    drawn, shared = list[tuple[str, Any]](), set[object]()
 
     @seed(0)
     @settings(
@@ -47,24 +87,11 @@ def _generate(strategy: st.SearchStrategy[tuple[Any, ...]]) -> list[tuple[Any, .
         verbosity=Verbosity.quiet,
         suppress_health_check=list(HealthCheck),
     )
-    @given(strategy)
+    @given(st.tuples(*[strategy] * PAYLOADS_PER_EXAMPLE))
     def collect(example: tuple[Any, ...]) -> None:
-        examples.append(example)
+        shared.update(shared_keys())
+        if sum(len(key) for key, _ in drawn) < MAX_CHARACTERS:
+            drawn.extend((key_of(payload), payload) for payload in example)
 
-    with suppress(Exception):  # the strategy may need a machine, and the random examples report any other error
-        collect()
-    return examples
-
-
-def _simplicity(payload: object) -> tuple[int, str]:
-    return len(key_of(payload)), key_of(payload)
-
-
-def _has_shared_argument(examples: list[tuple[Any, ...]]) -> bool:
-    """Whether an argument differs between examples, but never within one."""
-    arguments = [list(map(arguments_of, example)) for example in examples]
-    for name in arguments[0][0]:
-        values = [{repr(payload.get(name)) for payload in example} for example in arguments]
-        if max(map(len, values)) == 1 and len(set.union(*values)) > 1:
-            return True
-    return False
+    collect()
+    return drawn, shared

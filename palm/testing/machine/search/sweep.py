@@ -27,8 +27,8 @@ from palm.testing.machine.palm_machine import is_built_in
 from palm.testing.machine.planned_calls import PlannedCall
 from palm.testing.machine.search.paths import Path, Site, fewest_calls, paths_in, site_of, writes_of
 from palm.testing.machine.search.related_calls import RelatedCalls
-from palm.testing.machine.search.samples import Samples
-from palm.testing.machine.search.steps import Failure, Machine, Replay, Step, payloads_in
+from palm.testing.machine.search.samples import MAX_CHARACTERS, NoIdsLeft, Samples
+from palm.testing.machine.search.steps import Failure, Machine, Outcome, Replay, Step, payloads_in
 from palm.testing.machine.step_faults import StepFault
 from palm.testing.machine.tally import first_fault_ns, plural
 
@@ -68,9 +68,11 @@ class Sweep:
         self.planned = self.tried = 0
         self._machine = machine
         self._replay = replay
+        self._samples = samples
+        self._definition = Definition(machine)
         self._kinds = machine._palm_step_fault_kinds()
-        self._create_call = partial(Definition(machine).unchecked_call, 0)
-        self._free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.is_free}
+        self._create_call = partial(self._definition.unchecked_call, 0)
+        self._free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.is_free or one.ids}
         self._limit = self._runs = self._undecided = 0
         self._routes: dict[Path, _Route] = {}
         """The shortest route to each path that has not been probed yet."""
@@ -79,6 +81,7 @@ class Sweep:
         self._reached = set[Path]()
         self._queue: list[tuple[int, list[Step]]] = []
         self._seen_lines: dict[tuple[str, SourceLine | None], None] = {}
+        self._without_rival = set[str]()
         self._sites = set[tuple[str, Site]]()
 
     def learn(self, steps: list[Step], example: Passed) -> None:
@@ -87,7 +90,7 @@ class Sweep:
         payloads = payloads_in(steps)
         for function, payload in payloads:
             known = self._free_payloads.get(function)
-            if known is not None and len(known) < MAX_PAYLOADS:
+            if known is not None and len(known) < MAX_PAYLOADS and sum(map(len, known)) < MAX_CHARACTERS:
                 known.setdefault(key_of(payload), payload)
         self._learn_paths(example, payloads)
 
@@ -115,6 +118,11 @@ class Sweep:
             parts.append(f"{missed:,} of its faults could not be injected, or were rejected by `assume`")
         if self._undecided:
             parts.append(f"the model could not decide {self._undecided:,} of its histories")
+        if self._without_rival:
+            parts.append(
+                f"some writes got no delay during {', '.join(sorted(self._without_rival))}, because its payloads have "
+                "shared or unique parts, and the example had none to spare"
+            )
         swept = {(function, site.line) for function, site in self._sites}
         lines = [location(line) or function for function, line in self._seen_lines if (function, line) not in swept]
         if (lines := list(dict.fromkeys(lines))) and not self._routes:
@@ -125,14 +133,27 @@ class Sweep:
             )
         return "; ".join(parts)
 
+    def _run(self, steps: list[Step]) -> Outcome:
+        self._runs += 1
+        try:
+            steps = _with_distinct_ids(steps, self._samples)
+        except NoIdsLeft:
+            return None
+        return self._replay(steps)
+
+    def _has_own_outcome(self, call: Call) -> bool:
+        """Whether the call has an answer, or an exception that needs no fault."""
+        return call.error is None or self._definition.allows_error(call)
+
     def _learn_paths(self, example: Passed, payloads: list[tuple[str, Any]]) -> None:
         for call in example.history:
             lasting = [step for step in writes_of(call) if step.is_done and not step.is_uncommitted]
             self._seen_lines.update({(call.function.name, step.source): None for step in lasting})
         for path, calls in paths_in(example.history, example.model):
-            if not path.sites or path in self._probed or self._repeats_payload(calls):
+            if not path.sites or path in self._probed or not self._has_own_outcome(calls[-1]):
                 continue
-            if path not in self._routes or _cost(calls) < _cost(self._routes[path].calls):
+            is_best = path not in self._routes or _is_better(calls, self._routes[path].calls)
+            if is_best and not self._repeats_payload(calls):
                 self._routes[path] = _Route(calls, example.model, payloads)
 
     def _repeats_payload(self, calls: Sequence[Call]) -> bool:
@@ -161,13 +182,12 @@ class Sweep:
         if repr(planned) in self._probes:
             return None
         self._probes.add(repr(planned))
-        self._runs += 1
-        outcome = self._replay([_begin(planned, self._related_calls(route).closing)])
+        outcome = self._run([_begin(planned, self._related_calls(route).closing)])
         if not isinstance(outcome, Passed):
             return outcome
         self._learn_paths(outcome, route.payloads)  # its final calls concern the same data, and so get one step further
         calls = [call for call in outcome.history if not call.is_closing]
-        if len(calls) < len(planned) or calls[-1].error is not None:
+        if len(calls) < len(planned) or not self._has_own_outcome(calls[-1]):
             return None
         *_, (path, _) = paths_in(calls, outcome.model)  # the original path may have needed a race or a fault
         if path not in self._reached:
@@ -182,7 +202,8 @@ class Sweep:
     def _related_calls(self, route: _Route) -> RelatedCalls:
         # Each function has a final call, even if its only payload has been used.
         payloads = {name: self._payloads(name, route) or [dict(route.payloads)[name]] for name in self._machine.calls}
-        return RelatedCalls(route.calls, route.model, payloads, self._create_call)
+        ids = {name: samples.ids for name, samples in self._samples.items()}
+        return RelatedCalls(route.calls, route.model, payloads, ids, self._create_call)
 
     def _payloads(self, function: str, route: _Route) -> list[Any]:
         """Return the payloads of a function that the strategies could have generated together with a route."""
@@ -202,6 +223,8 @@ class Sweep:
             payloads = self._payloads(name, route)
             if name not in self._free_payloads:
                 payloads = [payload for payload in payloads if not is_same_draw(payload, closing)]
+            if not payloads and "delay" in self._kinds:
+                self._without_rival.add(name)
             for payload, conflicts in related.rivals(name, payloads):
                 rivals.append((CONFLICTING_DELAY if conflicts else OTHER_DELAY, (1, name, payload, None)))
             successors += [(0, name, payload, None) for payload in related.successors(name, payloads)]
@@ -247,8 +270,7 @@ class Sweep:
 
     def _try_next_fault(self) -> Failure | None:
         _, steps = self._queue.pop(0)
-        self._runs += 1
-        outcome = self._replay(steps)
+        outcome = self._run(steps)
         if isinstance(outcome, Failure):
             self.tried += 1
             return outcome
@@ -258,14 +280,36 @@ class Sweep:
         return None
 
 
+def _with_distinct_ids(steps: list[Step], samples: Mapping[str, Samples]) -> list[Step]:
+    """The final calls get their ids last, so that a fault's calls keep those of its probe."""
+    used = set[object]()
+    steps = [(rule, dict(arguments)) for rule, arguments in steps]
+    for _, arguments in steps:
+        if "calls" in arguments:
+            arguments["calls"] = [
+                (client, name, samples[name].with_unused_ids(payload, used), fault)
+                for client, name, payload, fault in arguments["calls"]
+            ]
+    begin = steps[0][1]
+    begin["closing"] = {name: samples[name].with_unused_ids(one, used) for name, one in begin["closing"].items()}
+    return steps
+
+
 def _begin(calls: list[PlannedCall], closing: dict[str, Any]) -> Step:
     return "begin", {"seed": 0, "calls": calls, "closing": closing}
 
 
-def _cost(calls: Sequence[Call]) -> tuple[bool, int, int]:
+def _cost(calls: Sequence[Call]) -> tuple[bool, int]:
     """A route without redeliveries and errors is the likeliest to reach its path again."""
     is_disturbed = any(len(call.runs) != 1 or call.error for call in calls)
-    return is_disturbed, len(calls), len(repr([call.payload for call in calls]))
+    return is_disturbed, len(calls)
+
+
+def _is_better(calls: Sequence[Call], others: Sequence[Call]) -> bool:
+    """Among equal routes, that with the shortest payloads is the likeliest to share arguments with other calls."""
+    if _cost(calls) != _cost(others):
+        return _cost(calls) < _cost(others)
+    return sum(len(key_of(call.payload)) for call in calls) < sum(len(key_of(call.payload)) for call in others)
 
 
 def _positions(call: Call) -> dict[Site, tuple[int, int]]:
