@@ -144,7 +144,7 @@ class Model:
             for (state, call), transition in self.transitions.items()
         )
 
-    # The sweep plans with the next two methods. It tries orders that no history has had, so they ignore all errors.
+    # The sweep plans with the next three methods. It tries orders that no history has had, so they ignore all errors.
 
     def state_after(self, state: Snapshot, *calls: Call) -> Snapshot:
         """Return the state after the calls, even if their answers would be different in this order."""
@@ -153,11 +153,16 @@ class Model:
                 state = self.apply(state, call).state or self.apply(state, call.without_answer).state or state
         return state
 
+    def accepts(self, state: Snapshot, call: Call) -> bool:
+        try:
+            return self.apply(state, call).state is not None
+        except BadRequest:
+            return False
+
     def predict(self, state: Snapshot, call: Call) -> object:
         """Return a value that is equal for the states in which the model treats a call alike."""
         try:
-            is_accepted = self.apply(state, call).state is not None
-            return is_accepted, as_line(self.apply(state, call.without_answer).lost_prediction)
+            return self.accepts(state, call), as_line(self.apply(state, call.without_answer).lost_prediction)
         except BadRequest:
             return None
 

@@ -187,6 +187,7 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
     ("value", "is_free", "ids"),
     [
         (st.lists(st.text()), True, ()),
+        (st.from_regex("(a|b)+", fullmatch=True), True, ()),
         (st.uuids().map(str), False, ("value",)),
         (st.builds(uuid.uuid4), False, ("value",)),
         (st.none() | st.uuids(), False, ()),
@@ -220,6 +221,29 @@ def test_sweep_races_a_call_with_a_copy_that_has_another_id():
     machine = machine_with(server=Counts, model=Sets, calls=calls, faults=["delay"])
     failure = sweep_after(machine, [], {"add": {"tenant": 4711, "request": "a"}, "count": {"tenant": 4711}}).run()
     assert str(failure.error).startswith("count(tenant=4711) gave 1")
+
+
+@pytest.mark.parametrize("seats", [1, 4])
+def test_sweep_races_for_the_last_seat(seats):
+    class Hall(servers.Requests):
+        def book(self, guest: str) -> bool:
+            if self.count(0) >= seats:
+                return False
+            self.add(0, self.message.id)
+            return True
+
+    class Seats:
+        taken = 0
+
+        def book(self, guest):
+            was_free = self.taken < seats
+            self.taken += was_free
+            return was_free
+
+    machine = machine_with(server=Hall, model=Seats, calls={"book": st.just("ann")}, faults=["delay"])
+    failure = sweep_after(machine, [("book", "ann")] * 5, {"book": "ann"}).run()
+    assert str(failure.error).startswith("book('ann') gave True")
+    assert len(failure.steps[0][1]["calls"]) == seats
 
 
 def test_sweep_covers_a_path_that_ends_in_an_allowed_exception():
@@ -261,7 +285,7 @@ def counting_machine(**attributes):
 def test_sweep_makes_at_most_two_runs_for_each_example_and_says_what_it_left_out():
     machine, histories = counting_machine()
     summary = search(machine, max_examples=2)
-    tried, planned, left = map(int, re.search(r"(\d+) of (\d+) faults.* of 4 runs left out (\d+)", summary).groups())
+    tried, planned, left = map(int, re.search(r"(\d+) of (\d+) faults.* of 4 runs.* left out (\d+)", summary).groups())
     assert len(histories) == 6
     assert tried > 0 and tried + left == planned
 

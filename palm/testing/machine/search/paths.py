@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 from palm.sim.timeline.model import STORE_NOT_READY, Step
 from palm.sim.timeline.targets import is_transaction_control
 from palm.sim.user_code.origin import SourceLine
-from palm.testing.machine.history import Call, describe
+from palm.testing.machine.earlier_results import pinned
+from palm.testing.machine.history import Call, describe, key_of
 from palm.testing.machine.model import Model
+from palm.testing.machine.planned_calls import PlannedCall
 
 
 class Site(NamedTuple):
@@ -28,6 +31,43 @@ class Path(NamedTuple):
     sites: frozenset[Site]
     refusal: str
     changes_model: bool
+
+
+class Route(NamedTuple):
+    """Calls of which the last took some path.
+
+    Attributes:
+        payloads: All the payloads of the random example that the calls come from.
+        refused: The call, if any, that was refused because of the last one.
+    """
+
+    calls: list[Call]
+    model: Model
+    payloads: list[tuple[str, Any]]
+    refused: tuple[Call, ...] = ()
+
+    @property
+    def planned(self) -> list[PlannedCall]:
+        return [
+            (0, call.function.name, pinned(call, self.calls[:index]), None) for index, call in enumerate(self.calls)
+        ]
+
+    @property
+    def cost(self) -> tuple[bool, int]:
+        """A route without redeliveries and errors is the likeliest to reach its path again."""
+        return any(len(call.runs) != 1 or call.error for call in self.calls), len(self.calls)
+
+    def is_better_than(self, other: Route | None) -> bool:
+        """Among equal routes, that with the shortest payloads is the likeliest to share arguments with other calls."""
+        if other is None:
+            return True
+        if self.cost != other.cost:
+            return self.cost < other.cost
+        own, others = (sum(len(key_of(call.payload)) for call in route.calls) for route in (self, other))
+        return own < others
+
+    def shortened(self) -> Route:
+        return self._replace(calls=_fewest_calls(self.calls, self.model, self.refused))
 
 
 def site_of(step: Step) -> Site:
@@ -64,17 +104,36 @@ def paths_in(history: Sequence[Call], model: Model) -> Iterator[tuple[Path, list
         state = after
 
 
-def fewest_calls(calls: list[Call], model: Model) -> list[Call]:
-    """Leave out each earlier call that makes no difference to the last one in the model. The server may disagree."""
-    wanted = _effect_of_last(calls, model)
+def cause_of_refusal(calls: list[Call], model: Model) -> list[Call]:
+    """Return the calls up to the one because of which the last is refused, as when it has taken the last seat.
+
+    The list is empty if there is none, or if the two calls could not overlap.
+    """
+    *earlier, refused = calls
+    states = list(accumulate(earlier, model.state_after, initial=model.start))
+    if not model.accepts(states[-1], refused):
+        return []
+    for index, call in reversed(list(enumerate(earlier))):
+        if call in refused.sources:
+            break
+        if not model.accepts(states[index], refused):
+            return earlier[: index + 1]
+    return []
+
+
+def _fewest_calls(calls: list[Call], model: Model, rivals: Sequence[Call]) -> list[Call]:
+    """Leave out each earlier call that, in the model, makes no difference to the last one and its rivals."""
+    wanted = _effect_of_last(calls, model, rivals)
     for call in reversed(calls[:-1]):
         others = [other for other in calls if other is not call]
-        is_source = any(call in other.sources for other in others)
-        if not is_source and _effect_of_last(others, model) == wanted:
+        is_source = any(call in other.sources for other in (*others, *rivals))
+        if not is_source and _effect_of_last(others, model, rivals) == wanted:
             calls = others
     return calls
 
 
-def _effect_of_last(calls: Sequence[Call], model: Model) -> object:
+def _effect_of_last(calls: Sequence[Call], model: Model, rivals: Sequence[Call]) -> object:
     before = model.state_after(model.start, *calls[:-1])
-    return model.predict(before, calls[-1]), model.state_after(before, calls[-1]) == before
+    after = model.state_after(before, calls[-1])
+    on_rivals = [model.predict(state, rival) for rival in rivals for state in (before, after)]
+    return model.predict(before, calls[-1]), after == before, on_rivals

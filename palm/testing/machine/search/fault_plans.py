@@ -1,0 +1,196 @@
+"""Turns a route into the steps of the sweep: first those of its probe, and then those of each fault."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from math import ceil
+from typing import Any
+
+from palm.runtime.user_code.declarations.options import options_of
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.timeline.model import RETURN
+from palm.testing.machine.definition import Definition
+from palm.testing.machine.earlier_results import is_same_draw
+from palm.testing.machine.history import Call, key_of
+from palm.testing.machine.palm_machine import is_built_in
+from palm.testing.machine.planned_calls import PlannedCall
+from palm.testing.machine.search.paths import Route, Site, site_of, writes_of
+from palm.testing.machine.search.related_calls import RelatedCalls
+from palm.testing.machine.search.samples import MAX_CHARACTERS, Samples
+from palm.testing.machine.search.steps import Machine, Step
+from palm.testing.machine.step_faults import StepFault
+
+PAUSE_S = 8
+"""Outlasts the detection of a failed instance, so that the call runs again while its first run is frozen."""
+DELAY_S, MIN_OVERLAP_S = 4, 2
+"""The delay is one that the random examples also have, unless that would leave the other call too little time."""
+MAX_PAYLOADS = 150
+"""How many payloads of a function are remembered as candidates for the related calls."""
+
+# If the limit leaves faults out, those with the highest rank go.
+KILL, RETRY, CONFLICTING_DELAY, PAUSE, LATE_WRITE, WRITE_AFTER_KILL, OTHER_DELAY = 0, 1, 2, 4, 6, 8, 10
+KNOWN_SITE = 5
+"""Is added to the rank if another path of the function has faults at the same site."""
+
+RankedSteps = tuple[int, list[Step]]
+
+
+class FaultPlanner:
+    """Plans the runs of one machine's sweep.
+
+    Attributes:
+        sites: The functions and sites that have got faults.
+        without_rival: The functions that lacked a payload to send during some delay.
+    """
+
+    def __init__(self, machine: Machine, samples: Mapping[str, Samples]) -> None:
+        self.sites = set[tuple[str, Site]]()
+        self.without_rival = set[str]()
+        self._machine = machine
+        self._samples = samples
+        self._kinds = machine._palm_step_fault_kinds()
+        self._create_call = partial(Definition(machine).unchecked_call, 0)
+        self._free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.is_free or one.ids}
+
+    def learn(self, payloads: Sequence[tuple[str, Any]]) -> None:
+        for function, payload in payloads:
+            known = self._free_payloads.get(function)
+            if known is not None and len(known) < MAX_PAYLOADS and sum(map(len, known)) < MAX_CHARACTERS:
+                known.setdefault(key_of(payload), payload)
+
+    def can_combine(self, calls: Sequence[Call]) -> bool:
+        """Whether the calls repeat only free payloads. The final calls repeat all, to reach every instance."""
+        keys = [
+            (call.function.name, key_of(call.payload))
+            for call in calls
+            if call.function.name not in self._free_payloads
+        ]
+        return len(keys) == len(set(keys))
+
+    def probe(self, route: Route) -> list[Step]:
+        return [_begin(route.planned, self._related_calls(route).closing)]
+
+    def faults(self, route: Route, now_s: float) -> Iterator[RankedSteps]:
+        """Yield each fault for the last call of a probe, whose first step ended at `now_s`."""
+        target, related = route.calls[-1], self._related_calls(route)
+        rivals, successors = self._other_calls(route, related)
+        after_kill = self._calls_after_kill(target, route.planned[-1], successors)
+        begin = partial(_begin_with_fault, route, related.closing)
+        for site, (before, after) in _positions(target).items():
+            extra = KNOWN_SITE if (target.function.name, site) in self.sites else 0
+            self.sites.add((target.function.name, site))
+            if "kill" in self._kinds:
+                yield KILL + extra, [begin(("kill", 0, after))]
+                for rank, call in after_kill:
+                    yield rank + extra, [begin(("kill", 0, after), call)]
+            if "pause" in self._kinds:
+                yield PAUSE + extra, [begin(("pause", PAUSE_S, before))]
+                for call in successors:
+                    yield LATE_WRITE + extra, [begin(("pause", PAUSE_S, before), call)]
+            if "delay" in self._kinds:
+                for rank, call in rivals:
+                    yield rank + extra, self._race(route, related.closing, before, call, now_s)
+
+    def races(self, route: Route, rival: PlannedCall, now_s: float) -> Iterator[RankedSteps]:
+        """Yield only the delays during which this call is made."""
+        closing = self._related_calls(route).closing
+        for before, _ in _positions(route.calls[-1]).values():
+            yield CONFLICTING_DELAY, self._race(route, closing, before, rival, now_s)
+
+    def _race(
+        self, route: Route, closing: dict[str, Any], position: int, rival: PlannedCall, now_s: float
+    ) -> list[Step]:
+        write, _ = route.calls[-1].moments[position]
+        wait, delay_s = self._overlap(write.at_ns / NANOSECONDS - now_s)
+        return [
+            _begin_with_fault(route, closing, ("delay", delay_s, position)),
+            *wait,
+            ("make_calls", {"calls": [rival]}),
+        ]
+
+    def _overlap(self, due_in_s: float) -> tuple[list[Step], float]:
+        """Return the steps that wait until a write is due, and a delay of that write which outlasts them."""
+        if due_in_s < 0:
+            return [], max(DELAY_S, ceil(MIN_OVERLAP_S - due_in_s))
+        step_s = self._machine.step_s
+        if is_built_in(self._machine.advance) or not step_s:
+            return [("advance", {"seconds": ceil(due_in_s * 10) / 10})], DELAY_S
+        return [("make_calls", {"calls": []})] * ceil(due_in_s / step_s), max(DELAY_S, MIN_OVERLAP_S + step_s)
+
+    def _other_calls(
+        self, route: Route, related: RelatedCalls
+    ) -> tuple[list[tuple[int, PlannedCall]], list[PlannedCall]]:
+        """Return the ranked calls that another client makes during the last call, and those that follow it."""
+        rivals, successors = list[tuple[int, PlannedCall]](), list[PlannedCall]()
+        for name, closing in related.closing.items():
+            payloads = self._payloads(name, route)
+            if name not in self._free_payloads:
+                payloads = [payload for payload in payloads if not is_same_draw(payload, closing)]
+            if not payloads and "delay" in self._kinds:
+                self.without_rival.add(name)
+            for payload, conflicts in related.rivals(name, payloads):
+                rivals.append((CONFLICTING_DELAY if conflicts else OTHER_DELAY, (1, name, payload, None)))
+            successors += [(0, name, payload, None) for payload in related.successors(name, payloads)]
+        return rivals, successors
+
+    def _calls_after_kill(
+        self, target: Call, retry: PlannedCall, successors: list[PlannedCall]
+    ) -> list[tuple[int, PlannedCall]]:
+        """A call that PALM does not run again stays half done. That may show only in a read after another write."""
+        if not (self._machine.palm_at_most_once or options_of(target.function.signature.receiver).at_most_once):
+            return []
+        retries = [(RETRY, retry)] if target.function.name in self._free_payloads else []
+        return retries + [(WRITE_AFTER_KILL, call) for call in successors if repr(call) != repr(retry)]
+
+    def _related_calls(self, route: Route) -> RelatedCalls:
+        # Each function has a final call, even if its only payload has been used.
+        payloads = {name: self._payloads(name, route) or [dict(route.payloads)[name]] for name in self._machine.calls}
+        ids = {name: samples.ids for name, samples in self._samples.items()}
+        return RelatedCalls(route.calls, route.model, payloads, ids, self._create_call)
+
+    def _payloads(self, function: str, route: Route) -> list[Any]:
+        """Return the payloads of a function that the strategies could have generated together with a route."""
+        own = [payload for name, payload in route.payloads if name == function]
+        used = [call.generated for call in (*route.calls, *route.refused) if call.function.name == function]
+        if function in self._free_payloads:
+            return [*self._free_payloads[function].values(), *used, *own]
+        return [payload for payload in own if not any(is_same_draw(payload, other) for other in used)]
+
+
+def with_distinct_ids(steps: list[Step], samples: Mapping[str, Samples]) -> list[Step]:
+    """The final calls get their ids last, so that a fault's calls keep those of its probe."""
+    used = set[object]()
+    steps = [(rule, dict(arguments)) for rule, arguments in steps]
+    for _, arguments in steps:
+        if "calls" in arguments:
+            arguments["calls"] = [
+                (client, name, samples[name].with_unused_ids(payload, used), fault)
+                for client, name, payload, fault in arguments["calls"]
+            ]
+    begin = steps[0][1]
+    begin["closing"] = {name: samples[name].with_unused_ids(one, used) for name, one in begin["closing"].items()}
+    return steps
+
+
+def _begin(calls: list[PlannedCall], closing: dict[str, Any]) -> Step:
+    return "begin", {"seed": 0, "calls": calls, "closing": closing}
+
+
+def _begin_with_fault(route: Route, closing: dict[str, Any], fault: StepFault, *later: PlannedCall) -> Step:
+    *earlier, (client, function, payload, _) = route.planned
+    return _begin([*earlier, (client, function, payload, fault), *later], closing)
+
+
+def _positions(call: Call) -> dict[Site, tuple[int, int]]:
+    """Return the positions, as a `StepFault` counts them, before and after the first commit or send at each site."""
+    positions = {}
+    for position, (step, phase) in enumerate(call.moments):
+        positions[step, phase] = position
+        if step.kind == RETURN:  # no fault waits any longer
+            break
+    found: dict[Site, tuple[int, int]] = {}
+    for step in writes_of(call):
+        if not step.is_uncommitted and (step, "after") in positions:
+            found.setdefault(site_of(step), (positions[step, "before"], positions[step, "after"]))
+    return found
