@@ -83,6 +83,8 @@ class TimedServer(KeyedServer):
             def on_due(self, visit: Visit) -> tuple[None, Visit]:
                 return None, visit
 
+    Without a `time` method, a result belongs to its event's message, unless the event was held behind a failed timer.
+
     See docs/streams.md for order, failures, and servers without `time`.
     """
 

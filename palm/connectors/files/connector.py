@@ -94,6 +94,12 @@ class Files(FileConnector):
         orders = Files("s3://shop/orders/*.csv.gz")
         client.run("sales", orders, "sales.convert", into=Files("sales/{id}.parquet"))
 
+    To use `continues`, name an existing, finished, incremental job that has no keyed state, and that no existing job
+    already continues. Otherwise `run` raises `BadRequest`, as it does with `replace=True`, or if either job has a
+    `Merge`. If the earlier source is a subclass of `Files`, its `describe()` must begin with that of `Files`.
+
+    A Parquet source file is refused if its INT96 timestamps have both nanoseconds and years outside 1677 to 2262.
+
     See docs/sources-and-sinks.md for CSV and Parquet, docs/file-jobs.md for globs, chunks, incremental jobs, replacing
     and partitions, and docs/tables.md for tables.
     """
