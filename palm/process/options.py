@@ -56,6 +56,8 @@ class ServerOptions:
     """Whether PALM replaces this process when a function hangs. If false, the service manager is responsible for
     restarting the process.
     """
+    preloaded_by: int | None = None
+    """The id of the `palm restart` that loaded this worker's template, 0 for the first, or None without `--preload`."""
 
     def __post_init__(self) -> None:
         check_name("server", self.name)

@@ -27,7 +27,7 @@ from palm.process.launch import Launch
 from palm.process.options import ServerOptions
 from palm.process.supervisor import SupervisorSettings, supervise
 from palm.process.terminal import flush_output, identify, print_json, say
-from palm.process.worker import EXIT_TIMEOUT_S, Worker
+from palm.process.worker import EXIT_TIMEOUT_S, Worker, wait_for_child
 
 VARIABLE = "PALM_TAKEOVER"
 """The name of the environment variable that preserves this process's state when the process calls `exec` to become a
@@ -163,7 +163,7 @@ def _supervise_successor() -> int:
         environment["PYTHONPATH"] = state.python_path
 
     def adopt(on_change: Callable[[], None]) -> Worker:
-        worker = Worker(state.pid, Channel(state.fd), lambda: _wait_for(state.pid), on_change)
+        worker = Worker(state.pid, Channel(state.fd), lambda: wait_for_child(state.pid), on_change)
         worker.server, worker.is_ready, worker.is_healthy = state.server, True, True
         return worker
 
@@ -171,13 +171,6 @@ def _supervise_successor() -> int:
     with DevRegistry(state.etcd) as dev_registry:
         settings = SupervisorSettings(drain_s=state.drain_s)
         return supervise(launches, settings, dev_registry, adopt if state.fd >= 0 else None)
-
-
-def _wait_for(pid: int) -> int:
-    try:
-        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    except ChildProcessError:  # the child exited and was reaped just before the exec
-        return 0
 
 
 if __name__ == "__main__":

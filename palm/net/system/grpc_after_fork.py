@@ -44,6 +44,11 @@ def registry_adapter() -> type[EtcdRegistry]:
         return _ProcessState.adapter
 
 
+def mark_as_unused() -> None:
+    """Skip the copy in this forked process, whose parent is known to have only imported gRPC."""
+    _ProcessState.needs_copy = False
+
+
 def _import_adapter() -> type[EtcdRegistry]:
     from palm.net.etcd.registry import EtcdRegistry
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import NamedTuple
 
-from palm.core.message import Instance, Leave, Peer
+from palm.core.message import Instance, Leave, Peer, RestartStatus
 from palm.errors import BadRequest, RegistryError
 from palm.runtime.client.draining import check_is_operator, choose_instances
 from palm.runtime.client.engine import ClientEngine
@@ -31,6 +31,9 @@ MAX_SUCCESSOR_AGE_MS = 30_000
 """The age beyond which an instance cannot be the successor of a crashed worker that is still registered. It is several
 leases, to allow for clock skew.
 """
+
+MAX_RESTARTS_PER_INSTANCE = 10
+"""Ends the contest between two restarts at once, each of which takes the other's preloaded workers for outdated."""
 
 
 class Restart(NamedTuple):
@@ -74,8 +77,47 @@ async def restart(
         done.append(result)
         on_done(done[-1])
         if done[-1].error:
-            break
+            return done
+    if any(_is_preloaded(result.old) or _is_preloaded(result.new) for result in done):
+        await _restart_outdated(engine, leave, done, on_done, is_canary=bool(prefix))
     return done
+
+
+async def _restart_outdated(
+    engine: ClientEngine, leave: Leave, done: list[Restart], on_done: Callable[[Restart], None], *, is_canary: bool
+) -> None:
+    """Restart the workers that an old template of `--preload` has forked meanwhile, and add the results to `done`.
+
+    Such a worker has replaced one that crashed or was recycled before it got the request.
+    """
+    limit = len(done) * MAX_RESTARTS_PER_INSTANCE
+    while not (last := done[-1]).error:
+        try:
+            instances = [last.new] if is_canary else await engine.instances(last.old.server)
+        except RegistryError as error:
+            result = Restart(last.new or last.old, error=f"cannot check for workers with the old code: {error}")
+        else:
+            outdated = [other for other in instances if other is not None and _is_outdated(other, leave)]
+            if not outdated:
+                return
+            if len(done) < limit:
+                excluded = {other.peer for other in outdated}
+                result = await _restart_instance(engine, outdated[0], leave, excluded, recent=outdated)
+            else:
+                result = Restart(
+                    outdated[0], error="workers with other code keep appearing (is another restart running?)"
+                )
+        done.append(result)
+        on_done(result)
+
+
+def _is_preloaded(instance: Instance | None) -> bool:
+    return instance is not None and instance.restart is not None and instance.restart.state == "preloaded"
+
+
+def _is_outdated(instance: Instance, leave: Leave) -> bool:
+    is_current = instance.restart == RestartStatus("preloaded", leave.restart)
+    return _is_preloaded(instance) and not is_current and not instance.draining
 
 
 def _check_restartable(instance: Instance) -> None:
@@ -94,7 +136,7 @@ async def _restart_instance(
     """Ask the instance `old` to start a replacement, and wait until `old` has left the registry.
 
     `excluded` lists instances that must not be mistaken for the replacement. `recent` lists those that had just
-    started when the command began.
+    started when `old` was chosen.
     """
     host = engine.host
     started_at = host.now()
