@@ -260,6 +260,8 @@ HAZARDS = {
     "gRPC": "import grpc; kept = grpc.insecure_channel(ETCD)",
     "ZeroMQ": "import zmq; kept = zmq.Context()",
     "a connected PALM client": "kept = palm.Client(ETCD); kept.instances()",
+    "a ProcessPoolExecutor": "import concurrent.futures; kept = concurrent.futures.ProcessPoolExecutor()",
+    "the subprocess 'cat'": "import subprocess; kept = subprocess.Popen('cat', stdin=subprocess.PIPE)",
     "the native thread": "import polars; polars.DataFrame({'a': [2, 1]}).sort('a')",
 }
 
@@ -275,7 +277,7 @@ def test_import_that_cannot_be_forked_is_refused(app: App, cause: str) -> None:
 
 def test_import_that_has_closed_everything_is_accepted(app: App) -> None:
     top = f"""
-import grpc, socket, sqlite3, threading, zmq
+import concurrent.futures, grpc, multiprocessing.forkserver, socket, sqlite3, subprocess, threading, zmq
 with palm.Client({app.cluster.endpoint!r}) as closed:
     closed.instances()
 client = palm.Client({app.cluster.endpoint!r})
@@ -285,6 +287,9 @@ socket.socket().close()
 (context := zmq.Context()).term()
 (thread := threading.Thread()).start()
 thread.join()
+(pool := concurrent.futures.ProcessPoolExecutor()).shutdown()
+os.waitid(os.P_PID, (zombie := subprocess.Popen("true")).pid, os.WEXITED | os.WNOWAIT)
+multiprocessing.forkserver.ensure_running()  # with the resource tracker, as a finished pool leaves them
 """
     app.write("len(client.instances())", top)
     running = app.start()

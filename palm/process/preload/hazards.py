@@ -1,7 +1,7 @@
-"""Finds the threads and connections of this process, which its forks could not use.
+"""Finds the threads, connections and subprocesses of this process, which its forks could not use.
 
-A fork has none of its parent's other threads, and shares its sockets. Everything here is read from the running process,
-and needs Linux.
+A fork has none of its parent's other threads. It shares the sockets and pipes, so it could read an answer that is meant
+for a sibling. Everything here is read from the running process, and needs Linux.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from palm.net.client_world import EngineThread
 
 _GRPC = "a gRPC channel or server"
@@ -27,6 +29,9 @@ _LIBRARY_THREADS = {"event_engine": _GRPC, "grpc": _GRPC, "lifeguard": _GRPC, "Z
 
 _HARMLESS_THREADS = ("jemalloc_bg_thd", "polars-ooc-clea")
 """A mere import of pandas, pyarrow or Polars starts these. They only clean up, and no call waits for them."""
+
+_HARMLESS_SUBPROCESSES = (".resource_tracker", "multiprocessing.forkserver")
+"""Parts of the command lines of `multiprocessing`'s helpers, which outlast a pool and exit with their last user."""
 
 
 def fork_hazards(own_fd: int) -> list[str]:
@@ -52,7 +57,12 @@ def fork_hazards(own_fd: int) -> list[str]:
     # gRPC's threads may not have named themselves yet.
     if any(instances_of("grpc._cython.cygrpc", name) for name in ("Channel", "AioChannel", "Server", "AioServer")):
         hazards.append(_GRPC)
-    return list(dict.fromkeys([*hazards, *_python_threads(), *_named_native_threads(), *_sockets(own_fd)]))
+    # An unused pool has no thread or process yet, but already has its pipes.
+    pools = instances_of("concurrent.futures.process", "ProcessPoolExecutor")
+    if any(getattr(pool, "_result_queue", None) is not None for pool in pools):
+        hazards.append("a ProcessPoolExecutor")
+    hazards += [*_python_threads(), *_named_native_threads(), *_sockets(own_fd), *_subprocesses()]
+    return list(dict.fromkeys(hazards))
 
 
 def count_unnamed_threads() -> int:
@@ -91,6 +101,16 @@ def _native_thread_names() -> Iterator[str]:
 
 def _thread_name(thread_id: int) -> str:
     return Path(f"/proc/self/task/{thread_id}/comm").read_text(errors="replace").strip()
+
+
+def _subprocesses() -> Iterator[str]:
+    for child in psutil.Process().children():
+        with suppress(psutil.Error):  # it has just exited
+            command = " ".join(child.cmdline())
+            is_harmless = any(part in command for part in _HARMLESS_SUBPROCESSES)
+            if not is_harmless and child.status() != psutil.STATUS_ZOMBIE:
+                program = child.name().partition(" ")[0]  # a title can include arguments, and so secrets
+                yield f"the subprocess {program!r}"
 
 
 def _sockets(own_fd: int) -> Iterator[str]:

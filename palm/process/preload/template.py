@@ -58,7 +58,7 @@ def run_template(channel: Channel, options: ServerOptions, processes: int) -> Se
         _limit_exit()
         raise BadRequest(
             f"--preload cannot fork {program}, because loading it has left {', '.join(hazards[:MAX_LISTED])}: "
-            "start threads and open connections in the server's __init__ or on_start, or omit --preload"
+            "create threads, processes and connections in the server's __init__ or on_start, or omit --preload"
         )
     gc.freeze()  # otherwise a collection in a worker would copy every shared page
     supervisor = os.getppid()
