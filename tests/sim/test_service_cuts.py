@@ -22,7 +22,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm import RegisteredServer
-from palm.errors import BadRequest
+from palm.errors import BadRequest, JournalError
+from palm.journal.urls import database_at
 from palm.scenario.service_links import HTTP_NOTE, NOTE
 from palm.testing import Simulation
 from palm.testing.notes import take_notes
@@ -454,3 +455,21 @@ def test_tcp_user_timeout_limits_connecting():
         sim.run(6)
     assert isinstance(ended[0], psycopg.OperationalError)
     assert ended[1] == pytest.approx(3, abs=0.2)
+
+
+@pytest.mark.parametrize(("query", "fails"), [("", False), ("?tcp_user_timeout=15000", True)])
+def test_journal_waits_for_the_heal_unless_the_user_sets_tcp_user_timeout(query, fails):
+    database = database_at(DATABASE + query)  # before the simulation, like a module's `Table`
+
+    def write():
+        with closing(database.connect()) as db:
+            time.sleep(2)
+            db.execute(INSERT)
+
+    with Simulation() as sim:
+        declare(sim, "postgres")
+        ended = start(sim, write)
+        sim.at(1, lambda: sim.cut("holder[0] <-> postgres", seconds=19))
+        sim.run(21)
+    assert isinstance(ended[0], JournalError) if fails else ended[0] is None
+    assert ended[1] == pytest.approx(17 if fails else 20, abs=0.2)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from select import POLLIN, POLLOUT
 
+from palm.ports.journal import DEFAULT_TCP_USER_TIMEOUT_MS
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets
 from palm.sim.services.connection import Connection
@@ -151,8 +152,11 @@ def poll_descriptor(descriptor: int, events: int, timeout_s: float | None) -> in
 
 
 def _user_timeout_ns(descriptor: int) -> int:
-    """Return the `tcp_user_timeout` that libpq has set on its real socket, or 0. Only Linux has that option."""
+    """Return the user's `tcp_user_timeout` from libpq's real socket, or 0. Only Linux has that option."""
     if not hasattr(_socket, "TCP_USER_TIMEOUT"):
         return 0
     with closing(_socket.socket(fileno=os.dup(descriptor))) as probe:
-        return probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_USER_TIMEOUT) * 1_000_000
+        timeout_ms = probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_USER_TIMEOUT)
+    if timeout_ms == DEFAULT_TCP_USER_TIMEOUT_MS:  # scenarios rely on a journal that waits for the heal in both worlds
+        return 0
+    return timeout_ms * 1_000_000
