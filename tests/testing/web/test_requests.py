@@ -318,3 +318,18 @@ def test_an_application_inside_sentrys_middleware_has_a_lifespan_and_state_in_ea
     monkeypatch.setattr("tests.testing.web.applications.visits", [])
     client = sim.serve_web(SentryAsgiMiddleware(create_fastapi()), instances=2).client()
     assert [client.post("/visits").json()[0] for _ in range(3)] == [1, 1, 2]
+
+
+def test_tasks_that_an_async_view_leaves_running_are_cancelled_together(sim):
+    async def clean_up_slowly():
+        try:
+            await asyncio.sleep(9)
+        finally:
+            await asyncio.sleep(2)
+
+    async def view():
+        return [asyncio.create_task(clean_up_slowly()), asyncio.create_task(asyncio.sleep(1))]
+
+    app = create_flask()
+    app.get("/leave")(lambda: [task.cancelled() for task in app.ensure_sync(view)()])
+    assert sim.serve_web(app).client().get("/leave").json() == [True, True]
