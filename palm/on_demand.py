@@ -10,11 +10,13 @@ from __future__ import annotations
 import datetime
 import logging  # noqa: F401  # its fork hook takes a lock that imports need, so it must be registered before ours
 import os
+import stat
 import sys
 from _thread import RLock
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -109,8 +111,8 @@ os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.releas
 def public_value(name: str) -> Any:
     """Return the value of a name in `palm.__all__`."""
     may_be_patched = _MAY_BE_PATCHED or "django" in sys.modules  # `manage.py test` imports the models before unittest
-    if may_be_patched and "palm.eager" not in sys.modules:
-        with suppress(ImportError):  # after `setuid`, the names that are already loaded must still work
+    if (may_be_patched or _MAY_LOSE_ACCESS) and "palm.eager" not in sys.modules:
+        with suppress(ImportError, PermissionError):  # after `setuid`, the names that are loaded must still work
             _import("palm.eager")
     if name in _MODULE_OF:
         return getattr(sys.modules[__name__], name)
@@ -148,6 +150,20 @@ def _original_date_classes() -> Iterator[None]:
     finally:
         vars(datetime).update(fakes)
 
+
+def _is_private(module: ModuleType) -> bool:
+    """Whether the permissions of a module's file or folders keep other users from importing it."""
+    try:
+        file = Path(module.__file__ or "")
+        folders = {*file.parents, *file.resolve().parents}
+        is_reachable = all(folder.stat().st_mode & stat.S_IXOTH for folder in folders)
+        return not (is_reachable and file.stat().st_mode & file.parent.stat().st_mode & stat.S_IROTH)
+    except (AttributeError, OSError):  # the module is frozen or in an archive, which may be private too
+        return True
+
+
+_MAY_LOSE_ACCESS = os.geteuid() == 0 and (_is_private(sys.modules[__name__]) or _is_private(datetime))
+"""Whether imports would fail after `setuid`, as when PALM or the standard library is installed under /root."""
 
 _import("palm.cli.run_server")  # it notes the working directory, before the user's script can change it
 _import("palm.journal.forks")  # its fork hooks must not be added while a fork is waiting for an import

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
@@ -29,7 +30,8 @@ print(*set(sys.modules) - before)
 
 
 def output_of(*parts: str) -> str:
-    program = "\n".join(["import sys, palm", *map(dedent, parts)])
+    as_ordinary_user = "import os; os.geteuid = lambda: 1000"  # root loads everything from a private checkout
+    program = "\n".join([as_ordinary_user, "import sys, palm", *map(dedent, parts)])
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout.strip()
@@ -233,6 +235,31 @@ def test_client_loads_tasks_once_it_has_opened_the_default_journal(tmp_path, mon
 def test_loaded_name_stays_usable_if_django_is_imported_and_palms_files_become_unreadable() -> None:
     program = "palm.Client; import django; palm.__path__.clear(); print(palm.PalmError.__name__)"
     assert output_of(program) == "PalmError"
+
+
+@pytest.mark.parametrize(
+    ("user", "path", "mode", "loads_everything"),
+    [
+        (0, Path(on_demand.__file__), 0o644, False),
+        (0, Path(on_demand.__file__), 0o640, True),
+        (0, Path(on_demand.__file__).parent, 0o711, True),
+        (0, Path(on_demand.__file__).parents[2], 0o700, True),
+        (0, Path(subprocess.__file__).parents[1], 0o700, True),
+        (1000, Path(on_demand.__file__).parents[2], 0o700, False),
+    ],
+)
+def test_root_loads_everything_if_setuid_would_make_imports_fail(user, path, mode, loads_everything) -> None:
+    program = f"""
+        import pathlib
+
+        def stat_with_mode(path, **options):
+            real_mode, *rest = os.stat(path, **options)
+            return os.stat_result([real_mode & ~0o777 | ({mode} if str(path) == {str(path)!r} else 0o755), *rest])
+
+        pathlib.Path.stat, os.geteuid = stat_with_mode, lambda: {user}
+        palm.Client
+    """
+    assert (output_of(program, LOAD_THE_REST) == "") == loads_everything
 
 
 def test_command_line_does_not_import_the_module_that_imports_it() -> None:
