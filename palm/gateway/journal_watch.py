@@ -106,6 +106,8 @@ class JournalWatch:
         self._reading: asyncio.Task[None] | None = None
         self._stale_at = 0.0
         self._last_read_s = 0.0
+        self._retries_stale_at = 0.0
+        self._last_retries_read_s = 0.0
         self._failures: object = None
         """A summary of the failed tasks at the last read. They are grouped again only if it changes."""
 
@@ -129,7 +131,7 @@ class JournalWatch:
                 jobs = named_jobs.list()
                 faults, last_failures = self._read_faults()
                 has_django = any(is_django_server(backlog.server) for backlog in backlogs)
-                self._view = JournalView(
+                view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
                     failed,
@@ -143,12 +145,12 @@ class JournalWatch:
                     last_failures=last_failures,
                     faults=faults,
                     oldest_waits_s=waits.oldest_waits_s(table),
-                    retries=awaited_retries(table, backlogs),
                     namespace=table.namespace,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                 )
-                self._failures = failures
                 read_s = time.monotonic() - started_at - journal.network_s
+                self._view = view._replace(retries=self._read_retries(backlogs))
+                self._failures = failures
                 pause_s = max(pause_s, IDLE_FACTOR * min(read_s, self._last_read_s))
                 self._last_read_s = read_s
             else:
@@ -156,6 +158,20 @@ class JournalWatch:
         except PalmError as error:
             self._view = self._view._replace(error=str(error))
         self._stale_at = time.monotonic() + pause_s
+
+    def _read_retries(self, backlogs: Sequence[Backlog]) -> Sequence[AwaitedRetries]:
+        """Return the awaited retries. They have their own pause, because reading many is slow, and must not delay the
+        counts that wake a server that is scaled to zero.
+        """
+        started_at = time.monotonic()
+        if started_at < self._retries_stale_at:
+            return self._view.retries
+        self._journal.reset()
+        retries = awaited_retries(self._table, backlogs)
+        read_s = time.monotonic() - started_at - self._journal.network_s
+        self._retries_stale_at = time.monotonic() + IDLE_FACTOR * min(read_s, self._last_retries_read_s)
+        self._last_retries_read_s = read_s
+        return retries
 
     def _read_faults(self) -> tuple[dict[str, int], dict[str, float]]:
         """Return each server's number of failed tasks and the time of the latest, without application errors. The time

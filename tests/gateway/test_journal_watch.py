@@ -81,3 +81,25 @@ def test_only_the_databases_own_time_delays_the_next_read(
         client.enqueue("new.send")
         table.now_s += 1
         assert len(loop.run(watch.view()).backlogs) == 30 + is_fresh
+
+
+def test_slow_count_of_retries_delays_only_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = f"sqlite:///{tmp_path}/tasks.db"
+
+    def count_slowly(table, backlogs):
+        table.now_s += 1
+        return backlogs
+
+    with closing(Client(journal=url)) as client, closing(open_journal(url)) as journal, asyncio.Runner() as loop:
+        table = SlowTable(journal, "palm")
+        table.durations_s = []
+        monkeypatch.setattr(journal_watch, "time", SimpleNamespace(monotonic=lambda: table.now_s))
+        monkeypatch.setattr(journal_watch, "WAIT_S", 60)
+        monkeypatch.setattr(journal_watch, "awaited_retries", count_slowly)
+        watch, views = journal_watch.JournalWatch(table), []
+        for number in range(4):
+            client.enqueue(f"server{number}.send")
+            views.append(loop.run(watch.view()))
+            table.now_s += SCRAPE_INTERVAL_S
+    assert [len(view.backlogs) for view in views] == [1, 2, 3, 4]
+    assert [len(view.retries) for view in views] == [1, 2, 2, 4]
