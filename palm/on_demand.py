@@ -162,8 +162,10 @@ def _is_private(module: ModuleType) -> bool:
         return True
 
 
-_MAY_LOSE_ACCESS = os.geteuid() == 0 and (_is_private(sys.modules[__name__]) or _is_private(datetime))
-"""Whether imports would fail after `setuid`, as when PALM or the standard library is installed under /root."""
+_MAY_LOSE_ACCESS = os.geteuid() == 0 and _is_private(sys.modules[__name__])
+"""Whether imports would fail after `setuid`, as when PALM is installed under /root. The standard library does not
+count, because pyenv and uv put it there for every script of root, and hardly any of those calls `setuid`.
+"""
 
 _import("palm.cli.run_server")  # it notes the working directory, before the user's script can change it
 _import("palm.journal.forks")  # its fork hooks must not be added while a fork is waiting for an import

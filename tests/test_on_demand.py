@@ -244,7 +244,7 @@ def test_loaded_name_stays_usable_if_django_is_imported_and_palms_files_become_u
         (0, Path(on_demand.__file__), 0o640, True),
         (0, Path(on_demand.__file__).parent, 0o711, True),
         (0, Path(on_demand.__file__).parents[2], 0o700, True),
-        (0, Path(subprocess.__file__).parents[1], 0o700, True),
+        (0, Path(subprocess.__file__).parents[1], 0o700, False),
         (1000, Path(on_demand.__file__).parents[2], 0o700, False),
     ],
 )
