@@ -9,6 +9,7 @@ import uuid
 from collections import Counter
 from contextlib import nullcontext
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from hypothesis.stateful import rule
 from palm.testing import ModelMachine, notes, result_of
 from palm.testing.machine.earlier_results import Result
 from palm.testing.machine.search import driver, progress
+from palm.testing.machine.search.fault_plans import with_distinct_ids
 from palm.testing.machine.search.samples import sample
 from palm.testing.machine.search.saved_steps import SavedSteps
 from palm.testing.machine.search.steps import as_code, replay
@@ -190,6 +192,8 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
         (st.from_regex("(a|b)+", fullmatch=True), True, ()),
         (st.uuids().map(str), False, ("value",)),
         (st.builds(uuid.uuid4), False, ("value",)),
+        (st.uuids().map(lambda one: f"request-{one.hex}"), False, ("value",)),
+        (st.builds("{}/{}".format, st.sampled_from("ab"), st.uuids()), False, ()),
         (st.none() | st.uuids(), False, ()),
         (st.tuples(st.uuids(), st.integers()), False, ()),
         (st.tuples(st.shared(st.integers()), st.integers()).map(sum), False, ()),
@@ -197,6 +201,36 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
 )
 def test_payloads_are_combined_only_if_their_strategy_keeps_no_state(value, is_free, ids):
     assert sample(st.fixed_dictionaries({"key": st.integers(), "value": value}))[1:] == (is_free, ids)
+
+
+def signed(payload):
+    return payload | {"signature": sha256(repr(payload).encode()).hexdigest()[:32]}
+
+
+@pytest.mark.parametrize(
+    ("other", "convert", "ids"),
+    [
+        (st.uuids(), dict, ("id", "other")),
+        (st.just(uuid.NAMESPACE_URL), dict, ("id",)),
+        (st.integers(), signed, ()),
+        (st.lists(st.uuids()), dict, ()),
+    ],
+)
+def test_ids_are_replaced_only_if_the_rest_of_the_payload_can_stay(other, convert, ids):
+    assert sample(st.fixed_dictionaries({"id": st.uuids(), "other": other}).map(convert)).ids == ids
+
+
+def test_ids_differ_between_functions_whatever_their_form():
+    forms = {"plain": st.uuids(), "text": st.uuids().map(str), "batch": st.tuples(st.uuids(), st.integers())}
+    samples = {name: sample(st.fixed_dictionaries({"id": form})) for name, form in forms.items()}
+    simplest = {name: next(iter(one.payloads.values())) for name, one in samples.items()}
+    [(_, begin)] = with_distinct_ids([("begin", {"closing": simplest})], samples)
+    plain, text, batch = (payload["id"] for payload in begin["closing"].values())
+    assert len({plain, uuid.UUID(text), batch[0]}) == 3
+
+
+def test_rare_payload_without_an_id_is_left_alone():
+    assert sample(st.fixed_dictionaries({"id": st.uuids()})).with_unused_ids({}, set()) == {}
 
 
 def test_sweep_races_a_call_with_a_copy_that_has_another_id():
@@ -219,7 +253,8 @@ def test_sweep_races_a_call_with_a_copy_that_has_another_id():
         "count": st.fixed_dictionaries({"tenant": st.integers()}),
     }
     machine = machine_with(server=Counts, model=Sets, calls=calls, faults=["delay"])
-    failure = sweep_after(machine, [], {"add": {"tenant": 4711, "request": "a"}, "count": {"tenant": 4711}}).run()
+    closing = {"add": {"tenant": 4711, "request": str(uuid.UUID(int=1))}, "count": {"tenant": 4711}}
+    failure = sweep_after(machine, [], closing).run()
     assert str(failure.error).startswith("count(tenant=4711) gave 1")
 
 
@@ -244,6 +279,28 @@ def test_sweep_races_for_the_last_seat(seats):
     failure = sweep_after(machine, [("book", "ann")] * 5, {"book": "ann"}).run()
     assert str(failure.error).startswith("book('ann') gave True")
     assert len(failure.steps[0][1]["calls"]) == seats
+
+
+def test_sweep_races_two_large_orders_although_a_small_one_has_taken_their_path():
+    class Hall(servers.Requests):
+        def book(self, seats: int) -> bool:
+            if seats > 1 and self.count(seats):
+                return False
+            self.add(seats, self.message.id)
+            return True
+
+    class OneLargeTable:
+        def __init__(self):
+            self.bookings = Counter()
+
+        def book(self, seats):
+            is_free = seats == 1 or not self.bookings[seats]
+            self.bookings[seats] += is_free
+            return is_free
+
+    machine = machine_with(server=Hall, model=OneLargeTable, calls={"book": st.integers(1, 2)}, faults=["delay"])
+    failure = sweep_after(machine, [("book", 1), ("book", 2), ("book", 2)], {"book": 1}).run()
+    assert str(failure.error).startswith("book(2) gave True")
 
 
 def test_sweep_covers_a_path_that_ends_in_an_allowed_exception():

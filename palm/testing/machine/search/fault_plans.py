@@ -17,8 +17,8 @@ from palm.testing.machine.palm_machine import is_built_in
 from palm.testing.machine.planned_calls import PlannedCall
 from palm.testing.machine.search.paths import Route, Site, site_of, writes_of
 from palm.testing.machine.search.related_calls import RelatedCalls
-from palm.testing.machine.search.samples import MAX_CHARACTERS, Samples
-from palm.testing.machine.search.steps import Machine, Step
+from palm.testing.machine.search.samples import MAX_CHARACTERS, Samples, uuids_in
+from palm.testing.machine.search.steps import Machine, Step, payloads_in
 from palm.testing.machine.step_faults import StepFault
 
 PAUSE_S = 8
@@ -160,7 +160,9 @@ class FaultPlanner:
 
 def with_distinct_ids(steps: list[Step], samples: Mapping[str, Samples]) -> list[Step]:
     """The final calls get their ids last, so that a fault's calls keep those of its probe."""
-    used = set[object]()
+    if not any(one.ids for one in samples.values()):
+        return steps
+    used = uuids_in([payload for name, payload in payloads_in(steps) if not samples[name].ids])
     steps = [(rule, dict(arguments)) for rule, arguments in steps]
     for _, arguments in steps:
         if "calls" in arguments:

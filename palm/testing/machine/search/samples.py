@@ -6,6 +6,7 @@ model may rely on `st.uuids` never to repeat an id within an example, or on `st.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -13,19 +14,21 @@ from uuid import UUID
 from hypothesis import HealthCheck, Phase, Verbosity, given, seed, settings
 from hypothesis import strategies as st
 
-from palm.testing.machine.history import key_of
+from palm.testing.machine.history import arguments_of, key_of
 from palm.testing.machine.hypothesis_internals import UUIDS_KEY, shared_keys
 
 EXAMPLES, PAYLOADS_PER_EXAMPLE = 20, 3
 MAX_CHARACTERS = 200_000
 """The total size of a function's samples. Comparing large payloads would take longer than simulating them."""
+_HYPHENATED_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_UUID = re.compile(_HYPHENATED_UUID.pattern + r"|(?<![0-9a-f])[0-9a-f]{32}(?![0-9a-f])", re.IGNORECASE)
 
 
 class Samples(NamedTuple):
     """Payloads of one function.
 
     Attributes:
-        payloads: The samples by their `key_of`, simplest first. There are none if the strategy needs its machine.
+        payloads: The samples by their `key_of`, simplest first. There are none if the strategy cannot be sampled.
         is_free: Whether any payload fits into any example.
         ids: The arguments that never repeat, if the payloads are free apart from those.
     """
@@ -34,14 +37,14 @@ class Samples(NamedTuple):
     is_free: bool = False
     ids: tuple[str, ...] = ()
 
-    def with_unused_ids(self, payload: Any, used: set[object]) -> Any:
+    def with_unused_ids(self, payload: Any, used: set[UUID]) -> Any:
         """Return the payload, with the ids of a sample if its own are in `used`. Raises `NoIdsLeft`."""
-        if not self.ids:
+        if not self.ids or not all(arguments_of(payload).get(name) for name in self.ids):
             return payload
         for donor in (payload, *self.payloads.values()):
             ids = {name: donor[name] for name in self.ids}
-            if used.isdisjoint(ids.values()):
-                used.update(ids.values())
+            if used.isdisjoint(uuids_in(ids)):
+                used.update(uuids_in(ids))
                 return payload | ids
         raise NoIdsLeft
 
@@ -64,14 +67,24 @@ def sample(strategy: st.SearchStrategy[Any]) -> Samples:
     return Samples(payloads)
 
 
+def uuids_in(value: object) -> set[UUID]:
+    return set(map(UUID, _UUID.findall(repr(value))))
+
+
 def _ids_in(payloads: Sequence[Any]) -> tuple[str, ...]:
-    """Return the arguments that differ even in the simplest example, if all of them are plain values in a dict."""
+    """Return the arguments that differ even in the simplest example, if any payload can take those of any other.
+
+    Each must be a UUID in a constant text. A signature, or a path such as `tenant/id`, depends on other arguments.
+    """
     if not all(type(payload) is dict for payload in payloads):
         return ()
-    first, second = payloads[:2]
-    names = tuple(sorted(name for name in first if repr(first[name]) != repr(second.get(name))))
-    is_plain = all(isinstance(payload.get(name), str | bytes | int | UUID) for payload in payloads for name in names)
-    return names if is_plain else ()
+    names = sorted({name for payload in payloads for name in payload}, key=repr)
+    texts = {name: [repr(payload.get(name)) for payload in payloads] for name in names}
+    ids = tuple(name for name in names if len(set(texts[name][:PAYLOADS_PER_EXAMPLE])) > 1)
+    pattern = _UUID if len(ids) == 1 else _HYPHENATED_UUID  # beside an id, 32 digits may be a checksum
+    are_independent = all(len({pattern.sub("", text, count=1) for text in texts[name]}) == 1 for name in ids)
+    has_optional_ids = any(uuids_in(others) and not uuids_in(simplest) for simplest, *others in texts.values())
+    return ids if are_independent and not has_optional_ids else ()
 
 
 def _generate(strategy: st.SearchStrategy[Any]) -> tuple[list[tuple[str, Any]], set[object]]:

@@ -62,8 +62,9 @@ class Sweep:
         """The shortest route to each goal that has not been probed yet."""
         self._done = set[Path | _Limit]()
         self._probes: dict[str, Passed | None] = {}
-        self._reached: dict[Path, list[str]] = {}
-        """The functions on the route of each path that has got its faults."""
+        self._reached = set[Path]()
+        self._raced_repeats: list[list[str]] = []
+        """The functions on each route that has got its faults, and whose last call takes effect only once."""
         self._queue: list[RankedSteps] = []
         self._seen_lines: dict[tuple[str, SourceLine | None], None] = {}
 
@@ -153,7 +154,7 @@ class Sweep:
         short = whole.shortened()
         if isinstance(goal, Path):
             routes = [short, whole]  # the server may need calls that the model does not
-        elif goal.has_same_payload and _functions_on(short) in self._reached.values():
+        elif goal.has_same_payload and _functions_on(short) in self._raced_repeats:
             routes = []  # that path already has this race
         else:
             routes = [short]
@@ -196,7 +197,10 @@ class Sweep:
         *_, (path, _) = paths_in(calls, probe.model)  # the original path may have needed a race or a fault
         if path in self._reached:
             return []
-        self._reached[path] = _functions_on(route)
+        self._reached.add(path)
+        after = probe.model.state_after(probe.model.start, *calls)
+        if path.changes_model and probe.model.state_after(after, calls[-1].without_answer) == after:
+            self._raced_repeats.append(_functions_on(route))
         self._finish(path)
         return list(self._planner.faults(probed, probe.steps_ended_s))
 
