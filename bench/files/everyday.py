@@ -12,6 +12,7 @@ from pathlib import Path
 
 from bench.files.everyday_workloads import WORKLOADS
 from bench.files.file_jobs import SMOKE_ROWS
+from bench.files.folder_client import Direct
 from bench.files.folder_jobs import Workers, clear
 from bench.harness.figures import Figure, among, by_system, is_installed
 from bench.harness.processes import Fleet, journal_folder
@@ -20,6 +21,7 @@ SHARES_OF_SPARK = {"generator": 1.5, "record": 1.5, "rpc": 1.2, "model": 2, "dic
 """The targets, in the order of the jobs. The README's job is not the first, because the JVM takes long to warm up."""
 
 ORDINARY_SHARE_OF_SPARK = 5
+SHIPPED_SHARE_OF_DIRECT = 1.25
 
 
 def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
@@ -38,7 +40,7 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
             clear(source)
             expected = workload.write_input(source)
 
-            def start_palm(*, direct: bool) -> Callable[[], float]:
+            def start_palm(*, direct: Direct) -> Callable[[], float]:
                 sink = {"path": f"{out}/{{id}}.{workload.sink_format}"}
                 next_job = workers.start_client(name, {"path": f"{source}/*"}, sink, direct=direct)
                 return lambda: next_job().seconds
@@ -49,7 +51,7 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
                 workload.check_output(out, expected)
                 return took_s
 
-            systems = {"PALM": start_palm(direct=True), **peers}
+            systems = {"PALM": start_palm(direct=True), "shipped": start_palm(direct="shipped"), **peers}
             if name == "rpc":  # for one workload only, because it takes several times as long
                 systems["ordinary"] = start_palm(direct=False)
             for run in [*systems.values()] * warm_up_jobs:
@@ -57,8 +59,12 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
                 run()
             seconds = by_system(rounds, {system: partial(checked, run) for system, run in systems.items()})
             ordinary_seconds = seconds.pop("ordinary", None)
+            shipped_seconds = seconds.pop("shipped")
             yield among(f"everyday_{name}", "s", seconds, "Spark", "at most", SHARES_OF_SPARK[name])
+            shipped = seconds | {"PALM": shipped_seconds, "PALM direct": seconds["PALM"]}
+            yield among(f"everyday_{name}_shipped", "s", shipped, "PALM direct", "at most", SHIPPED_SHARE_OF_DIRECT)
             if ordinary_seconds:
+                yield among("everyday_shipped", "s", shipped, "Spark", "at most")
                 ordinary = seconds | {"PALM": ordinary_seconds}
                 yield among("everyday_ordinary", "s", ordinary, "Spark", "at most", ORDINARY_SHARE_OF_SPARK)
 

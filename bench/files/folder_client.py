@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from time import perf_counter, process_time
-from typing import Any
+from typing import Any, Literal
 
 import palm
 from bench.harness.processes import journal_folder, peak_rss_kib
 
+Direct = bool | Literal["shipped"]
 
-def jobs(etcd: str, function: str, source: dict[str, Any], sink: dict[str, Any], direct: bool) -> Iterator[Any]:
+
+def jobs(etcd: str, function: str, source: dict[str, Any], sink: dict[str, Any], direct: Direct) -> Iterator[Any]:
     """Run one job after another, each with a new journal. Yields its time, and the client's CPU time and peak."""
     while True:
         with journal_folder() as state:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from bench.files.file_jobs import bounded
+from bench.files.folder_client import Direct
 from bench.harness.figures import Figure
 from bench.harness.processes import Fleet, ask, cpu_s, peak_rss_kib
 
@@ -38,16 +39,19 @@ class Workers:
     def __init__(self, fleet: Fleet, target: str, *allowed: object, **environment: str) -> None:
         self._fleet = fleet
         self.etcd = fleet.registry()
-        options = ["--name", "work", "--workers", str(WORKERS), "--etcd", self.etcd]
+        options = ["--name", "work", "--etcd", self.etcd]
         options += [f"--allow-files={root}" for root in allowed]
-        supervisor = fleet.start("-m", "palm", "run", target, *options, **environment)
+        started = self._start(["-m", "palm", "run", target, *options], environment)
         self._worker_pids = list(
             map(int, ask("bench.harness.client:instances", etcd=self.etcd, server="work", count=WORKERS))
         )
-        self._pids = [supervisor.pid, *(child.pid for child in psutil.Process(supervisor.pid).children(recursive=True))]
+        self._pids = started + [child.pid for pid in started for child in psutil.Process(pid).children(recursive=True)]
+
+    def _start(self, arguments: list[str], environment: dict[str, str]) -> list[int]:
+        return [self._fleet.start(*arguments, "--workers", str(WORKERS), **environment).pid]
 
     def start_client(
-        self, function: str, source: Mapping[str, Any], sink: Mapping[str, Any], *, direct: bool
+        self, function: str, source: Mapping[str, Any], sink: Mapping[str, Any], *, direct: Direct
     ) -> Callable[[], Measured]:
         """Return a function that runs a new job in one warm process. `source` and `sink` are arguments of `Files`."""
         next_job = self._fleet.rounds(

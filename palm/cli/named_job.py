@@ -36,7 +36,7 @@ _CSV_OPTIONS = ("delimiter", "quoting", "nulls", "types", "decimal", "date_forma
 _FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OPTIONS)
 _SINK_OPTIONS = ("replace", "partition_by")
 _NIGHTLY_OPTIONS = ("incremental", "continues", *_SINK_OPTIONS)
-_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", "direct", "standby")
+_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", "direct", "shipped", "standby")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -48,6 +48,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument("--name", help="name of the job; `palm jobs` lists the named jobs")
     add_default_journal_option(group)
+    group.add_argument(
+        "--shipped",
+        action="store_const",
+        const=True,
+        help="send the bytes of --in to the workers to parse, which is faster and needs no shared disk",
+    )
     group.add_argument(
         "--direct",
         action="store_const",
@@ -172,7 +178,8 @@ def _run(args: argparse.Namespace) -> int:
     except BadRequest as error:
         print_notice("job", error)
         return 2
-    if args.direct and not sinks:
+    is_direct = bool(args.direct or args.shipped)
+    if is_direct and not sinks:
         print_notice("job", "the results are discarded, because a direct job prints none: to keep them, add --out")
     try:
         with open_client(args, wait=args.wait) as client, _showing("merge"), _showing("progress"):
@@ -183,12 +190,12 @@ def _run(args: argparse.Namespace) -> int:
                 route,
                 into=sinks,
                 headers=headers,
-                direct=bool(args.direct),
+                direct="shipped" if args.shipped else is_direct,
                 standby=bool(args.standby),
             )
         last_run = finished._jobs.last_run(finished._job) if args.incremental else None
         failures = list(islice(finished._jobs.located_failures(finished._job, last_run), MAX_LISTED_FAILURES))
-        _report(args, finished, last_run, failures, prints_results=not (sinks or args.direct))
+        _report(args, finished, last_run, failures, prints_results=not (sinks or is_direct))
         is_incomplete = last_run is None and finished.ledger.delivered < finished.ledger.sent
         return int(is_incomplete or bool(failures))
     except KeyboardInterrupt:
@@ -230,8 +237,11 @@ def _check(args: argparse.Namespace) -> None:
             "a named job writes results to --out or --table as they arrive: "
             "to get them in input order, omit those options and redirect its standard output"
         )
-    if args.direct and (args.ordered or args.table or args.query or not _reads_files(args)):
-        raise BadRequest("--direct needs files for --in and --out, and keeps no order: change them, or omit --direct")
+    if args.direct and args.shipped:
+        raise BadRequest("--direct lets the workers open the files, and --shipped sends them: give only one")
+    if (args.direct or args.shipped) and (args.ordered or args.table or args.query or not _reads_files(args)):
+        option = "--shipped" if args.shipped else "--direct"
+        raise BadRequest(f"{option} needs files for --in and --out, and keeps no order: change them, or omit {option}")
     if args.query and args.source != "-":
         raise BadRequest("--query and --in are both sources: give only one")
     if args.database and not (args.query or args.table):

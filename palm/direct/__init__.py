@@ -15,4 +15,7 @@ The life of a split:
 7. `client.publisher` moves the committed files into place.
 
 A map-reduce writes tables in step 4, and merges them in a second round of splits (`worker.shuffle`).
+
+A shipped job takes the same steps with the function `_shipped`, but its workers open no files. `worker.shipped_files`
+passes their reads and writes through `worker.file_channel` to `client.file_server`, and `client.grant` checks them.
 """

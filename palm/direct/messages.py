@@ -88,6 +88,28 @@ class Conclusions(Struct, frozen=True):
         return (self.quoting if survey == "quoting" else self.spellings) is not None
 
 
+class Place(Struct, frozen=True):
+    """The attributes of the client's `Location` for a source or sink."""
+
+    root: str
+    pattern: str
+    has_buckets: bool = False
+
+
+class Shipping(Struct, frozen=True, kw_only=True):
+    """Tells a worker how to use a split's files through the client.
+
+    Attributes:
+        token: The secret for its `FileCall`s.
+        window_bytes: The most bytes that it may have in transit in each direction.
+    """
+
+    token: bytes
+    source: Place
+    sinks: list[Place]
+    window_bytes: int
+
+
 class SplitRequest(Struct, frozen=True, kw_only=True):
     """A split, and everything else that a worker needs to run it.
 
@@ -104,6 +126,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         survey: If it is set, the worker only makes this survey of the split's file.
         allows_new_chunks: Whether no worker of release 0.7.0 will get the rest. See `palm.direct.chunk_marks`.
         known_directories: See `Location`. Releases up to 0.11.0 lack it, so the worker then asks the bucket.
+        shipping: Set for a shipped job, whose URLs then serve only as names in messages.
     """
 
     split: InputSplit
@@ -124,6 +147,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     survey: Survey | None = None
     allows_new_chunks: bool = False
     known_directories: dict[str, bool] = {}
+    shipping: Shipping | None = None
 
 
 class Failed(Struct, frozen=True):
@@ -203,14 +227,14 @@ def decode_request(payload: bytes) -> SplitRequest:
 _decode_either = msgspec.msgpack.Decoder(SplitRequest | tuple[SplitRequest]).decode
 
 
-def encode_options(options: ReadOptions) -> dict[str, Any]:
+def encode_options(options: ReadOptions, direct_option: str = "direct=True") -> dict[str, Any]:
     """Raises BadRequest if a column has a type that a worker would not know."""
     names = {cls: name for name, cls in _COLUMN_TYPES.items()}
     for column, cls in options.types.items():
         if cls not in names:
             raise BadRequest(
                 f"a direct job cannot send the type {cls!r} of the column {column!r} to its workers: declare it in the "
-                "function's type hint instead of types=, or omit direct=True"
+                f"function's type hint instead of types=, or omit {direct_option}"
             )
     values = {field.name: getattr(options, field.name) for field in fields(options)}
     if not options.select:  # releases up to 0.8.0 reject an option that they do not know

@@ -1,6 +1,6 @@
-"""Suggests `direct=True` if the client limits a job's speed.
+"""Suggests a direct job if the client limits a job's speed.
 
-PALM cannot choose it by itself: a direct job keeps no outcomes, and its workers must be able to reach the files.
+PALM cannot choose it by itself: a direct job keeps no outcomes, and its workers see whole files.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class DirectHint:
                 "busy client",
                 "",
                 "every row passes through this client, which limits the job's speed. A new job may be several times as "
-                "fast with direct=True (or --direct), which has the workers read and write the files: start them with "
-                "`palm run --allow-files PATH`",
+                'fast with direct="shipped" (or --shipped), which has the workers parse the files. With direct=True '
+                "(or --direct), they also open the files themselves: start them with `palm run --allow-files PATH`",
             )
 
     def _start_period(self) -> None:

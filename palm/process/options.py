@@ -45,6 +45,7 @@ class ServerOptions:
     record: str = ""
     """The path of the file to which timings for `palm calibrate` are appended, or "" to record nothing."""
     allow_files: tuple[str, ...] = ()
+    takes_shipped: bool = True
     json_logs: bool = False
     launch: Launch | None = None
     """The command that starts a new worker to replace this process, or None if the process cannot be started again."""

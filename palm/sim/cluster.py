@@ -147,6 +147,7 @@ class ServerSpec:
     costs: Costs = FREE
     options: Mapping[str, int] = field(default_factory=dict)
     allow_files: tuple[str, ...] = ()
+    takes_shipped: bool | None = None
     durable: bool = False
     """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
     port: int | None = None
@@ -359,6 +360,7 @@ class Cluster:
                 renew=self._renew,
                 traits=traits_of(server),
                 allow_files=spec.allow_files,
+                takes_shipped=spec.takes_shipped,
                 release="",
                 **spec.options,
             ),

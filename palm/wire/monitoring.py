@@ -18,6 +18,7 @@ from msgspec import Struct
 from palm.core.message import Frame, Monitoring
 from palm.payloads.lost_types import ColumnPath, LostType
 from palm.wire.control import encode_control
+from palm.wire.shipping import FileCall, FileReply
 
 MAX_REPORT_BYTES = 512 * 1024
 """The size limit for one client's status report. The encoder in `palm.wire.client_record` truncates reports so that
@@ -130,7 +131,7 @@ class LostTypes(Struct, tag="lost types"):
     columns: list[tuple[ColumnPath, LostType]]
 
 
-MonitoringMessage = ClientReport | StatusQuery | InstanceReport | CancelJob | LostTypes
+MonitoringMessage = ClientReport | StatusQuery | InstanceReport | CancelJob | LostTypes | FileCall | FileReply
 
 _DECODER: msgspec.msgpack.Decoder[MonitoringMessage] = msgspec.msgpack.Decoder(MonitoringMessage)
 
@@ -138,6 +139,11 @@ _DECODER: msgspec.msgpack.Decoder[MonitoringMessage] = msgspec.msgpack.Decoder(M
 def encode_monitoring(message: MonitoringMessage) -> Frame:
     """Encode a monitoring message as a frame that can be passed to `Transport.send`."""
     return (encode_control(as_control(message)),)
+
+
+def encode_file_message(message: FileCall | FileReply) -> Frame:
+    """Put the message in a frame's second part, because only that is fragmented for a slow link."""
+    return encode_control(Monitoring(b"")), msgspec.msgpack.encode(message)
 
 
 def as_control(message: MonitoringMessage) -> Monitoring:

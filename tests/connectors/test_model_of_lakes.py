@@ -94,7 +94,8 @@ class History:
 @random_examples(12)
 def test_each_run_is_right_and_quiet_or_warns_with_a_remedy_that_works(seed):
     rng = Random(seed)
-    with open_lake(rng.choice(PLACES), direct=rng.random() < 0.5, seed=seed) as lake:
+    mode = "shipped" if seed % 2 else True
+    with open_lake(rng.choice(PLACES), direct=rng.random() < 0.5 and mode, seed=seed) as lake:
         lake.file = rng.choice(["{id}.parquet", "{id}.parquet", "part-{id}.parquet", "{id}/rows.parquet"])
         lake.partition_by = rng.choice(["day", "day", None])
         lake.store.page_keys = rng.choice([3, 1000])

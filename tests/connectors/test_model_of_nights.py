@@ -55,13 +55,14 @@ class Options(NamedTuple):
     incremental: bool
     replace: bool
     is_partitioned: bool
-    direct: bool
+    direct: bool | str
 
     def __str__(self) -> str:
-        return "-".join(name for name, is_on in self._asdict().items() if is_on) or "plain"
+        return "-".join(name if value is True else value for name, value in self._asdict().items() if value) or "plain"
 
 
 ALL_OPTIONS = [Options(*flags) for flags in product([True, False], repeat=4)]
+SHIPPED_OPTIONS = [options._replace(direct="shipped") for options in ALL_OPTIONS if options.direct]
 
 
 @contextmanager
@@ -260,6 +261,13 @@ def test_any_nights_with_each_combination_of_the_options(direct: bool) -> None:
     check()
 
 
+@pytest.mark.sample(str(SHIPPED_OPTIONS[0]))
+@pytest.mark.parametrize("options", SHIPPED_OPTIONS, ids=str)
+@random_examples(2)
+def test_any_nights_of_a_shipped_job(options: Options, seed: int) -> None:
+    play(options, seed)
+
+
 # -- jobs that continue each other ------------------------------------------------------------------------------------
 
 
@@ -424,6 +432,7 @@ def play_usual_nights(sim: Simulation, options: Options, crashes: list[Crash]) -
 
 
 _KILLS = [(options, victim) for options in ALL_OPTIONS for victim in ["client", *["worker"] * options.direct]]
+_KILLS += [(options, "client") for options in SHIPPED_OPTIONS]
 _KILLS_IN_CI = [(Options(True, True, True, direct), "client") for direct in (False, True)]
 
 
@@ -469,7 +478,7 @@ def play_with_frozen_client(sim: Simulation, direct: bool, step: int) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("direct", [False, True], ids=["ordinary", "direct"])
+@pytest.mark.parametrize("direct", [False, True, "shipped"], ids=["ordinary", "direct", "shipped"])
 def test_client_that_wakes_up_a_night_later_changes_no_row(direct: bool) -> None:
     for step in count(1, 1 if ALL else 5):
         with simulation(step) as sim:

@@ -16,7 +16,8 @@ from tests.direct.test_direct_jobs import rows_in
 class Folder:
     """The files `in/*.csv`, and a job that takes a second for each row."""
 
-    def __init__(self, sim):
+    def __init__(self, sim, direct=True):
+        self.direct = direct
         self.sim, self.client = sim, sim.client()
         (sim.folder / "in").mkdir()
         sim.serve(Shop, name="shop", allow_files=[sim.folder], service_s=1)
@@ -30,16 +31,16 @@ class Folder:
 
     def run(self, **options):
         source, sink = Files(self.sim.folder / "in/*.csv", **options), Files(self.sim.folder / "out/{id}.jsonl")
-        return self.client.run("job", source, "shop.bill", into=sink, direct=True)
+        return self.client.run("job", source, "shop.bill", into=sink, direct=self.direct)
 
     @property
     def ids(self):
         return sorted(row["id"] for row in rows_in(self.sim.folder / "out"))
 
 
-@pytest.fixture
-def folder(sim):
-    return Folder(sim)
+@pytest.fixture(params=[True, "shipped"])
+def folder(sim, request):
+    return Folder(sim, request.param)
 
 
 @pytest.mark.parametrize("incremental", [False, True])

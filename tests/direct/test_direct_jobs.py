@@ -48,16 +48,17 @@ def rows_in(folder):
 def job(sim):
     """Returns a function that runs a direct job from `in.csv` to the folder `out`."""
 
-    def run(route="shop.bill", source=None, **options):
+    def run(route="shop.bill", source=None, direct=True, **options):
         options.setdefault("into", Files(sim.folder / "out/{id}.jsonl"))
-        return client.run("job", source or Files(sim.folder / "in.csv"), route, direct=True, **options)
+        return client.run("job", source or Files(sim.folder / "in.csv"), route, direct=direct, **options)
 
     write_orders(sim.folder / "in.csv", 20)
     run.client = client = sim.client()
     return run
 
 
-def test_every_file_is_on_disk_before_it_is_published(sim, job, monkeypatch):
+@pytest.mark.parametrize("direct", [True, "shipped"])
+def test_every_file_is_on_disk_before_it_is_published(sim, job, monkeypatch, direct):
     synced = set()
     rename = Location.rename_without_sync
 
@@ -69,7 +70,7 @@ def test_every_file_is_on_disk_before_it_is_published(sim, job, monkeypatch):
     monkeypatch.setattr(Location, "sync", lambda location, name: synced.add(name))
     monkeypatch.setattr(Location, "rename_without_sync", rename_if_synced)
     sim.serve(Shop, name="shop", allow_files=[sim.folder])
-    job()
+    job(direct=direct)
     assert len(rows_in(sim.folder / "out")) == 20
     assert any(name.endswith(".attempt") for name in synced)
     assert "" in synced, "the folder is synced after its last new name"
@@ -138,7 +139,8 @@ class Restricted(palm.RegisteredServer):
         pass
 
 
-def test_split_needs_the_right_to_call_the_function():
+@pytest.mark.parametrize("direct", [True, "shipped"])
+def test_split_needs_the_right_to_call_the_function(direct):
     with Simulation(seed=1, can_be_secure=True) as sim:
         sim.serve(Restricted, name="shop", allow_files=[sim.folder])
         sim.inject("secure")
@@ -148,9 +150,9 @@ def test_split_needs_the_right_to_call_the_function():
         members = sim.instance("shop[0]").serving.secure_listener.membership._by_peer
         [peer] = [peer for peer, member in members.items() if member.role == "operators"]  # as any simulated client is
         members[peer] = MemberRecord("clients")
-        assert client.run("look", source, "shop.look", direct=True).ledger.delivered == 3
+        assert client.run("look", source, "shop.look", direct=direct).ledger.delivered == 3
         with pytest.raises(Forbidden, match=r"may not call shop\.pay"):
-            client.run("pay", source, "shop.pay", direct=True)
+            client.run("pay", source, "shop.pay", direct=direct)
 
 
 def test_workers_that_may_not_use_the_files_get_no_rows(sim, job):

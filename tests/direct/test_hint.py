@@ -48,7 +48,7 @@ def hints_of(sim, caplog, monkeypatch):
 
 def test_busy_client_logs_one_hint(hints_of):
     [hint] = hints_of()
-    assert "direct=True" in hint and "--allow-files" in hint
+    assert 'direct="shipped"' in hint and "direct=True" in hint and "--allow-files" in hint
 
 
 WITHOUT_HINT = {

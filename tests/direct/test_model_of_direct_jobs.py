@@ -31,6 +31,7 @@ from palm.connectors.files.source import chunks
 from palm.direct.client import plan, sizing
 from palm.direct.worker.flat_rows import FlatRunner
 from palm.direct.worker.sink_files import SinkFiles
+from palm.direct.worker.transfer_window import TransferWindow
 from palm.errors import HandlerFailed
 from palm.payloads.table_codec import STREAM_PREFIX
 from palm.testing import Simulation
@@ -57,6 +58,7 @@ WORKER_LIMITS = {
     "shuffle.TABLE_KEYS": 6,
     "shuffle.FILE_BYTES": 64,
 }
+PIECE_BYTES = 1500
 NOTES = ["tea", "café", "a, b", 'say "hi"', "two\nlines", '1,2,"3"\n4,5', "tab\t", "", "x;y", "\r\n"]
 DAMAGE = [
     '7,c1,1,1.5,"open\n',
@@ -277,7 +279,20 @@ def test_direct_job_equals_the_ordinary_one_on_a_distant_bucket(kind, seed):
         compare_in_simulator(kind, seed, ROOT)
 
 
-def compare_in_simulator(kind, seed, bucket):
+@pytest.mark.reaches("a fault")
+@pytest.mark.parametrize("kind", sampled([*ROUTES, *TYPED_ROUTES], ["rows", "reduction", "poison", "tables"]))
+@random_examples(3)
+def test_shipped_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
+    rng = Random(seed + 1)
+    with pytest.MonkeyPatch.context() as patch, object_store() as store:
+        patch.setattr("palm.connectors.files.storage.read_ahead.SMALL_FILE_BYTES", rng.choice([0, 3000, 1 << 20]))
+        if kind in TYPED_ROUTES:
+            take_fast_path(patch)
+        store.make_distant(rng)
+        compare_in_simulator(kind, seed, rng.choice([None, None, ROOT]), "shipped")
+
+
+def compare_in_simulator(kind, seed, bucket, direct=True):
     rng = Random(seed)
     case = generate_case(rng, kind)
     for number in range(12 if bucket else 0):  # several of these fit into a split
@@ -294,7 +309,11 @@ def compare_in_simulator(kind, seed, bucket):
             patch.setattr(f"palm.direct.worker.{constant}", value)
         root = bucket or sim.folder
         write_input(case, root)
-        sim.serve(SIMULATED_SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[root])
+        is_shipped = direct == "shipped"
+        if is_shipped:
+            patch.setattr(TransferWindow, "piece_bytes", PIECE_BYTES)
+        allowed = [] if is_shipped else [root]
+        sim.serve(SIMULATED_SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=allowed)
         supervise(sim, name, instances)
         client = sim.client()
         expected = case.run(client, root, direct=False)
@@ -302,6 +321,8 @@ def compare_in_simulator(kind, seed, bucket):
         def inject(fault, target):
             if fault == "client":
                 sim.crash("client")
+            elif fault == "cut":
+                sim.cut(f"client <-> {target}", rng.choice([0.3, 3, 12]))
             elif sim.instance(target).is_up:
                 sim.freeze(target, rng.choice([1, 8, 30])) if fault == "freeze" else getattr(sim, fault)(target)
             reach("a fault")
@@ -311,12 +332,12 @@ def compare_in_simulator(kind, seed, bucket):
         faults = rng.sample(
             ["freeze", "drain", "client", "client", *["crash"] * 2 * (not is_poisoned)], rng.randrange(1, 5)
         )
-        for fault in faults:
+        for fault in faults + ["cut"] * is_shipped:
             target = f"{name}[{rng.randrange(instances)}]"
             sim.at(
                 sim.now + rng.uniform(0, 5 if bucket else 1.5), lambda fault=fault, target=target: inject(fault, target)
             )
-        seen = case.run(client, root, direct=True)
+        seen = case.run(client, root, direct=direct)
         assert seen == expected
         sim.run(60)  # frozen workers wake up
         assert [read_folder(f"{root}/direct/{index}") for index in range(len(case.sinks))] == expected[-1][2]
@@ -328,6 +349,18 @@ def source_of(module):
     return Path(module.__file__).read_text().replace("from __f", "#")
 
 
+HIDING = """
+import sys
+
+def hide_shipped_files(event, arguments):
+    if event == "open" and str(arguments[0]).startswith(f"{FOLDER}-shipped"):
+        raise FileNotFoundError(arguments[0])
+
+sys.addaudithook(hide_shipped_files)
+"""
+"""The end of the workers' file. They cannot open the files of shipped jobs, which they are not allowed either."""
+
+
 @pytest.fixture(scope="module")
 def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
     """Two workers of each server, with small limits and their own credentials for S3."""
@@ -337,8 +370,10 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
     lines = ["import fsspec.config", f"from palm.direct.worker import {', '.join(modules)}"]
     lines += [f"{constant} = {value}" for constant, value in WORKER_LIMITS.items()]
     lines += [f"fsspec.config.conf['s3'] = {credentials}", *map(source_of, (servers, table_servers))]
+    lines += [f"FOLDER = {str(folder)!r}", HIDING]
     (folder / "servers.py").write_text("\n".join(lines))
     running_store.admin.create_bucket(Bucket="direct")
+    running_store.admin.create_bucket(Bucket="direct-shipped")
     with cluster() as real_cluster:
 
         def serve(cls):
@@ -350,31 +385,43 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
             yield client, folder, workers, serve
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize(
+    ("direct", "is_remote"),
+    [(True, False), (True, True), ("shipped", False), pytest.param("shipped", True, marks=pytest.mark.long)],
+)
 @pytest.mark.parametrize("kind", ["rows", "reduction", "tables"])
 @random_examples(3)
-def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, kind, is_remote, seed):  # noqa: F811  # the fixture
+def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, kind, direct, is_remote, seed):  # noqa: F811  # the fixture
     client, folder, _, _ = real
-    rng, (root, storage) = Random(seed), place_for(folder, running_store, is_remote)
+    rng, (root, storage) = Random(seed), place_for(folder, running_store, is_remote, direct)
     write_input(case := generate_case(rng, kind), root, **storage)
     with pytest.MonkeyPatch.context() as patch:
         limit_client(patch, rng)
-        assert case.run(client, root, direct=True, **storage) == case.run(client, root, direct=False, **storage)
+        assert case.run(client, root, direct=direct, **storage) == case.run(client, root, direct=False, **storage)
 
 
-def place_for(folder, store, is_remote):
+def place_for(folder, store, is_remote, direct):
     """Return a new root for a case, and the options with which the client reaches it."""
+    suffix = "-shipped" if direct == "shipped" else ""
     if is_remote:
         options = {"key": "a", "secret": "b", "endpoint_url": store.url}
-        return f"s3://direct/{next(names)}", {"storage_options": options}
-    return f"{folder}/{next(names)}", {}
+        return f"s3://direct{suffix}/{next(names)}", {"storage_options": options}
+    return f"{folder}{suffix}/{next(names)}", {}
 
 
 @pytest.mark.parametrize("is_remote", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("direct", [True, "shipped"])
 @pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
-def test_real_worker_that_is_killed_or_frozen_changes_nothing(real, running_store, monkeypatch, fault, is_remote):  # noqa: F811  # the fixture
+def test_real_worker_that_is_killed_or_frozen_changes_nothing(
+    real,
+    running_store,  # noqa: F811  # the fixture
+    monkeypatch,
+    fault,
+    direct,
+    is_remote,
+):
     client, folder, workers, serve = real
-    rng, (root, storage) = Random(1), place_for(folder, running_store, is_remote)
+    rng, (root, storage) = Random(1), place_for(folder, running_store, is_remote, direct)
     rows = [generate_row(rng, id, False) for id in range(300 if is_remote else 1500)]
     case = Case({"a.csv": encode_file(rng, rows, ".csv", False)}, "shop.flaky", ["{id}.parquet"], {})
     write_input(case, root, **storage)
@@ -387,7 +434,7 @@ def test_real_worker_that_is_killed_or_frozen_changes_nothing(real, running_stor
         os.kill(victim.pid, fault)
 
     (thread := threading.Thread(target=inject)).start()
-    seen = case.run(client, root, direct=True, **storage)
+    seen = case.run(client, root, direct=direct, **storage)
     thread.join()
     with suppress(ProcessLookupError):
         os.kill(victim.pid, signal.SIGCONT)

@@ -86,12 +86,12 @@ def test_direct_and_ordinary_jobs_write_the_same_partitions(function: str) -> No
                 write_orders(sim.folder / f"in/{name}.csv", rng.choices(CUSTOMERS[: rng.choice([7, 8])], k=15))
             columns = ["customer", *rng.choice([[], ["quantity"], ["day"] * (function == "dated")])]
             client, found = sim.client(), []
-            for direct in False, True:
+            for direct in False, True, "shipped":
                 folders = [sim.folder / f"{direct}/{suffix}" for suffix in ("parquet", "csv", "jsonl")]
                 sinks = [Files(folder / f"{{id}}.{folder.name}", partition_by=columns) for folder in folders]
                 run = client.run(str(direct), Files(sim.folder / "in"), f"visits.{function}", into=sinks, direct=direct)
                 found.append((run.ledger, list(map(rows_by_folder, folders))))
-            assert found[0] == found[1] and found[0][0].delivered > 20 and all(found[0][1])
+            assert found[0] == found[1] == found[2] and found[0][0].delivered > 20 and all(found[0][1])
 
     check()
 

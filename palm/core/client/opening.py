@@ -16,7 +16,7 @@ from palm.core.live.refusals import refusal_text
 from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
 from palm.core.store_data.protocol import FUNCTION as STORE
-from palm.core.text.names import BUILT_IN, SPLIT
+from palm.core.text.names import BUILT_IN, SPLITS
 from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 
@@ -71,7 +71,7 @@ class JobStarter:
             return []
         self.apply_at_most_once(job)
         # No other job may call that function, or a gateway would lend its rights to anybody.
-        has_splits = job.spec.avoided is not None and job.route[0].function == SPLIT
+        has_splits = job.spec.avoided is not None and job.route[0].function in SPLITS
         error = None if has_splits else denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
         if error is None and not job.header.live:
             error = _live_error(job, self._links)

@@ -15,6 +15,9 @@ functions that a server publishes.
 """
 SPLIT = "_split"
 """The function that runs a split of a direct job. An instance with `--allow-files` has it, but does not list it."""
+SHIPPED = "_shipped"
+"""The function that runs a split of a shipped job. It never opens the instance's own files, and is not listed."""
+SPLITS = (SPLIT, SHIPPED)
 SCHEMAS_REQUEST = b"schemas"
 """The payload that makes `_stats` return the JSON schemas of the server's functions. Older releases ignore this
 payload, and their answer has no `schemas` key.

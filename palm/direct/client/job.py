@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Sequence
@@ -13,8 +14,10 @@ from palm.connectors.files.storage.locations import Location
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Branching, Route
+from palm.core.text.names import SHIPPED, SPLIT
 from palm.direct.client.chunk_needs import ChunkNeeds
 from palm.direct.client.failures import load_failed_keys
+from palm.direct.client.file_server import FileServer
 from palm.direct.client.permissions import share_like_parent
 from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
@@ -37,16 +40,19 @@ log = logging.getLogger("palm.client.progress")
 class DirectJob:
     """Implements `DirectEngine` for files. Raises BadRequest if the job cannot run directly."""
 
+    _function = SPLIT
+    _option = "direct=True"
+
     def __init__(self, source: Any, route: Route, sinks: Sequence[Any]) -> None:
         for connector in (source, *sinks):
             if not isinstance(connector, Files):
-                raise _refusal(f"reads and writes only Files, and not {type(connector).__name__}")
+                raise self._refusal(f"reads and writes only Files, and not {type(connector).__name__}")
         if isinstance(route, Branching) or any(stage.server != route[0].server for stage in route):
-            raise _refusal("runs on one server, without branches", "run a job for each server")
+            raise self._refusal("runs on one server, without branches", "run a job for each server")
         for stage in route:
             if stage.function.startswith("_"):
-                raise _refusal(f"cannot call {stage}")
-        encode_options(FilesInternals(source).read_options)  # checks that the workers can receive them
+                raise self._refusal(f"cannot call {stage}")
+        encode_options(FilesInternals(source).read_options, self._option)  # checks that the workers can receive them
         self._source: Files = source
         self._route = route
         self._sinks = list[Files](sinks)
@@ -59,26 +65,32 @@ class DirectJob:
     def check_server(self, instance: Instance) -> None:
         kind = kind_named(instance.class_name)
         if instance.every:
-            raise _refusal(f"cannot use {self._route[0]}, which is a {kind.name} with every")
+            raise self._refusal(f"cannot use {self._route[0]}, which is a {kind.name} with every")
         if not kind.runs_directly:
-            raise _refusal(f"cannot use {self._route[0]}, which is a {kind.name}")
+            raise self._refusal(f"cannot use {self._route[0]}, which is a {kind.name}")
         if not kind.maps:
             return
         if not self._sinks or len(self._route) > 1:
-            raise _refusal("must write the results of a map-reduce to files", "end the route there and pass into=")
+            raise self._refusal("must write the results of a map-reduce to files", "end the route there and pass into=")
 
     def run(self, run: DirectRun, context: SenderContext) -> bool:
+        with ExitStack() as stack:
+            return self._run(run, context, stack)
+
+    def _run(self, run: DirectRun, context: SenderContext, stack: ExitStack) -> bool:
         source = FilesInternals(self._source)
         list_input = source.start_listing(self._sinks)
         context.threads.wait_until_opened()
         must_select = bool(source.read_options.select)
-        workers = Workers(context.client.core, context.threads, self._route[0].server, must_select=must_select)
+        workers = Workers(
+            context.client.core, context.threads, self._route[0].server, self._function, must_select=must_select
+        )
         workers.check_any_allowed()
         self._source.open(run.job)
         writes_tables = writes_tables_as_rows(context.traits.types, self._sinks)
         location, listing = list_input()
         plan = Plan(context, source, location, listing, len(workers), writes_tables=writes_tables)
-        self._share_hidden_directories()
+        file_server = self._share_files(context, location, stack)
         publisher = Publisher(context, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
             workers.require_current()
@@ -87,7 +99,7 @@ class DirectJob:
         needs.warn_of_rows_as_text()
         if needs.needs_current_workers(all_are_current=workers.are_all_current):
             workers.require_current()
-        sender = SplitSender(context, run.options, source, plan, workers, publisher)
+        sender = SplitSender(context, run.options, source, plan, workers, publisher, file_server)
         is_first_run = not plan.rows
         if plan.splits:
             publisher.prepare()
@@ -111,11 +123,38 @@ class DirectJob:
             )
         return True
 
-    def _share_hidden_directories(self) -> None:
+    def _share_files(self, context: SenderContext, source: Location, stack: ExitStack) -> FileServer | None:
+        """Let the workers reach the job's files. Returns None if they open the files themselves."""
         for files in map(FilesInternals, self._sinks):
             assert files.file_sink is not None, "the named job has opened its sinks"
             if files.url.startswith(("/", "file://", "local://")):
                 share_like_parent(Location(files.url, {}, is_output=True).root + files.file_sink.scratch)
+        return None
+
+    def _refusal(self, reason: str, remedy: str = "") -> BadRequest:
+        if remedy:
+            return BadRequest(f"a direct job {reason}: {remedy}, or omit {self._option}")
+        return BadRequest(f"a direct job {reason}: omit {self._option}")
+
+
+class ShippedJob(DirectJob):
+    """A direct job whose client serves the files to the workers. The journal does not tell the two apart."""
+
+    _function = SHIPPED
+    _option = 'direct="shipped"'
+
+    def __init__(self, source: Any, route: Route, sinks: Sequence[Any]) -> None:
+        super().__init__(source, route, sinks)
+        if FilesInternals(source).url.startswith(("http://", "https://")):
+            reason = "cannot ship files from a web server, because not every HTTP server can send parts of a file"
+            raise self._refusal(reason, "download them first, use direct=True")
+
+    def _share_files(self, context: SenderContext, source: Location, stack: ExitStack) -> FileServer:
+        sinks = []
+        for files in map(FilesInternals, self._sinks):
+            assert files.file_sink is not None, "the named job has opened its sinks"
+            sinks.append(files.file_sink)
+        return stack.enter_context(closing(FileServer(context, source, sinks)))
 
 
 def suits_direct(source: Any, route: Route, sinks: Sequence[Any], instance: Instance) -> bool:
@@ -190,9 +229,3 @@ def _raise_failed_key_later(context: SenderContext) -> None:
     if failed_keys:
         _, error = failed_keys[0]
         context.threads.late_error = error
-
-
-def _refusal(reason: str, remedy: str = "") -> BadRequest:
-    if remedy:
-        return BadRequest(f"a direct job {reason}: {remedy}, or omit direct=True")
-    return BadRequest(f"a direct job {reason}: omit direct=True")

@@ -24,8 +24,9 @@ from palm.core.event import RowSummary
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Peer, Status
 from palm.core.route import Route, Stage
-from palm.core.text.names import SPLIT
 from palm.direct.client import sizing
+from palm.direct.client.file_server import FileServer
+from palm.direct.client.grant import Grant
 from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
 from palm.direct.client.surveys import Surveys
@@ -68,6 +69,7 @@ class SplitSender:
         plan: Plan,
         workers: Workers,
         publisher: Publisher,
+        file_server: FileServer | None,
     ) -> None:
         self._client = context.client
         self._threads = context.threads
@@ -79,6 +81,8 @@ class SplitSender:
         self._plan = plan
         self._workers = workers
         self._publisher = publisher
+        self._file_server = file_server
+        """None unless the job is shipped."""
         self._pace = sizing.Pace()
         self._queue = deque(plan.splits)
         """The keys of the splits that have not been sent, the next one first."""
@@ -106,7 +110,7 @@ class SplitSender:
         first = self._next_inputs()
         if first is None:
             return
-        route = (Stage(self._route[0].server, SPLIT),)
+        route = (Stage(self._route[0].server, self._workers.function),)
         self._segment = Segment(self._client, route, self._split_options, first, self._next_inputs, sends_records=False)
         self._segment.run(self._on_endings)
 
@@ -138,6 +142,8 @@ class SplitSender:
             survey = self._surveys.begin(split)
             request = self._request_for(split, survey)
             sequence = next(self._sequences)
+            if self._file_server is not None:
+                request = self._file_server.offer(sequence, request, len(self._workers))
             self._in_flight[sequence] = _Sent(key, split, survey, time.monotonic())
             self._update_patience()
             if key in self._downloaded_by:
@@ -194,7 +200,8 @@ class SplitSender:
     @property
     def _has_caches(self) -> bool:
         """Whether the workers keep what they have downloaded. Each then cuts off one piece, and runs that itself."""
-        return self._plan.inputs.is_in_bucket and self._workers.are_all_current
+        is_remote = self._plan.inputs.is_in_bucket or self._file_server is not None
+        return is_remote and self._workers.are_all_current
 
     def _update_patience(self) -> None:
         """Tell monitoring when the job counts as stalled. Some splits rightly take any length of time."""
@@ -217,7 +224,8 @@ class SplitSender:
     def _on_endings(self, _: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
         for sequence, ending in zip(sequences, endings, strict=True):
             sent = self._in_flight[sequence]
-            next_keys = self._on_ending(sent.key, sent.split, ending)
+            grant = None if self._file_server is None else self._file_server.withdraw(sequence)
+            next_keys = self._on_ending(sent.key, sent.split, ending, grant)
             with self._threads.changed:
                 del self._in_flight[sequence]
                 self._split_options.preferred.pop(sequence, None)
@@ -226,7 +234,7 @@ class SplitSender:
                 self._update_patience()
                 self.add(next_keys)
 
-    def _on_ending(self, key: bytes, split: InputSplit, ending: Ending) -> list[bytes]:
+    def _on_ending(self, key: bytes, split: InputSplit, ending: Ending, grant: Grant | None) -> list[bytes]:
         """Commit the end of an attempt, and return the keys of the splits to send next."""
         if key not in self._plan.splits:  # its file has changed meanwhile, and is read again
             return []
@@ -241,6 +249,8 @@ class SplitSender:
             return self._on_problem(key, Peer(answer.peer), answer.problem)
         if not self._publisher.accepts(answer.files):
             return [key]
+        if grant is not None:
+            grant.sync(answer)
         return self._commit(key, split, answer)
 
     def _commit(self, key: bytes, split: InputSplit, answer: Answer) -> list[bytes]:

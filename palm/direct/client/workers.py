@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from palm.core.message import Instance, Peer
+from palm.core.text.names import SHIPPED
 from palm.errors import BadRequest
 from palm.messaging.core import ClientCore
 from palm.named_jobs.job_threads import JobThreads
@@ -14,7 +15,7 @@ AVOID_S = 30.0
 
 
 class Workers:
-    """The instances of a server that were started with `--allow-files`, and are not draining.
+    """The instances of a server that have the internal `function` for the job's splits, and are not draining.
 
     With `must_select`, those that lack the option `select` get no splits. The attributes change only
     under `JobThreads.changed`.
@@ -26,7 +27,8 @@ class Workers:
         must_be_current: Whether the job has an option that such an instance would get wrong.
     """
 
-    def __init__(self, core: ClientCore, threads: JobThreads, server: str, *, must_select: bool) -> None:
+    def __init__(self, core: ClientCore, threads: JobThreads, server: str, function: str, *, must_select: bool) -> None:
+        self.function = function
         self.avoided: set[Peer] = set()
         self.are_all_current = False
         self.has_instances = False
@@ -40,6 +42,7 @@ class Workers:
         self._outdated: set[Peer] = set()
         self._allowed_at = time.monotonic()
         self._expects_workers = False
+        self._listed: list[Instance] = []
         self.refresh()
 
     def __len__(self) -> int:
@@ -55,21 +58,24 @@ class Workers:
         engine = core.run_steps(core.connect)
         links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
         links = [link for link in links if link.instance.server == self._server]
-        allowed = [link for link in links if link.instance.allows_files]
+        allowed = [link for link in links if link.instance.has_split_function(self.function)]
         outdated = {link.instance.peer for link in allowed if not self._is_current(link.instance)}
-        are_all_current = all(link.instance.has_current_splits for link in allowed)
+        are_all_current = self.function == SHIPPED or all(link.instance.has_current_splits for link in allowed)
         if self.must_be_current:
             allowed = [link for link in allowed if link.instance.peer not in outdated]
         now = time.monotonic()
         # Like any job, this one waits for a server that has no instances.
         if not links or allowed:
             self._allowed_at = now
-        self._expects_workers = not links or any(link.instance.runs_splits for link in allowed)
-        instances = [link.instance for link in allowed if link.instance.runs_splits and not link.draining]
+        self._expects_workers = not links or any(link.instance.runs_splits(self.function) for link in allowed)
+        instances = [
+            link.instance for link in allowed if link.instance.runs_splits(self.function) and not link.draining
+        ]
         with self._threads.changed:
             self._instances = {instance.peer: instance for instance in instances}
             self.are_all_current = are_all_current
             self.has_instances = bool(links)
+            self._listed = [link.instance for link in links]
             for peer, failed_at in list(self._failed_at.items()):
                 if now - failed_at >= AVOID_S:
                     del self._failed_at[peer]
@@ -100,14 +106,18 @@ class Workers:
             raise self._missing_permission()
 
     def check_still_allowed(self) -> None:
-        """Raise BadRequest if all instances of the server have lacked `--allow-files` for `AVOID_S`."""
+        """Raise BadRequest if all instances of the server have lacked the function for `AVOID_S`."""
         if time.monotonic() - self._allowed_at >= AVOID_S:
             raise self._missing_permission()
 
     def _is_current(self, instance: Instance) -> bool:
+        if self.function == SHIPPED:
+            return True
         return instance.selects_columns if self._must_select else instance.has_current_splits
 
     def _missing_permission(self) -> BadRequest:
+        if self.function == SHIPPED:
+            return self._refusal_of_shipping()
         if self._outdated and self._must_select:
             return BadRequest(
                 f"the instances of {self._server!r} that may read and write files have a release up to 0.8.0, which "
@@ -120,5 +130,15 @@ class Workers:
             )
         return BadRequest(
             f"no instance of {self._server!r} may read and write files: start it with `palm run "
-            "--allow-files PATH` (a release after 0.6.0), or omit direct=True"
+            '--allow-files PATH` (a release after 0.6.0), use direct="shipped" (or --shipped) to send it the files, '
+            "or omit direct=True"
         )
+
+    def _refusal_of_shipping(self) -> BadRequest:
+        remedies = []
+        if any(instance.takes_shipped is None for instance in self._listed):
+            remedies.append("upgrade those of older releases, which lack them up to 0.14.0")
+        if any(instance.takes_shipped is False for instance in self._listed):
+            remedies.append("start one without --no-shipped-jobs")
+        remedies.append('omit direct="shipped"')
+        return BadRequest(f"no worker of {self._server!r} takes shipped jobs: {', or '.join(remedies)}")

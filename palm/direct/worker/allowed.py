@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import Sequence
+from typing import Hashable, Sequence
 from urllib.parse import unquote
 
+from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.locations import Location, is_chained, without_secrets
+from palm.direct.worker.storage import InputLocation
 from palm.errors import Forbidden
 
 _ARCHIVES = ("zip://", "tar://")
@@ -14,10 +16,20 @@ _ARCHIVES = ("zip://", "tar://")
 
 
 class AllowedFiles:
-    """The directories, files and URLs that a worker may read and write. Its methods raise Forbidden."""
+    """The directories, files and URLs that a worker may read and write. Implements `FileAccess`."""
+
+    option = "direct=True"
+    scope: Hashable = None
 
     def __init__(self, prefixes: Sequence[str]) -> None:
         self._prefixes = prefixes
+
+    def locate_source(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> InputLocation:
+        self.check_url(url)
+        return InputLocation(url, cache, known_directories)
+
+    def locate_sink(self, index: int, url: str) -> Location:
+        return self.locate(url, is_output=True)
 
     def locate(self, url: str, *, is_output: bool = False) -> Location:
         """Check a path or glob, and open it with the worker's own credentials."""
@@ -52,7 +64,7 @@ class AllowedFiles:
         if has_parent or not any(parts[: len(allowed)] == allowed for allowed in map(_components, self._prefixes)):
             raise Forbidden(
                 f"{without_secrets(url)} is outside the files that the worker may use: add it to `palm run "
-                "--allow-files`, or omit direct=True"
+                '--allow-files`, use direct="shipped" (or --shipped), or omit direct=True'
             )
 
 

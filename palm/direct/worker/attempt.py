@@ -18,6 +18,7 @@ from palm.direct.splits import InputSplit
 from palm.direct.worker import cutting
 from palm.direct.worker.bypass import Bypass
 from palm.direct.worker.calls import Calls
+from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.flat_rows import FlatRunner
 from palm.direct.worker.inputs import SplitInput
 from palm.direct.worker.outcomes import Block, Outcome
@@ -40,8 +41,11 @@ from palm.wire.failure import encode_failure
 class Attempt:
     """An attempt at the split that has arrived in `message`. It keeps `step` up to date for the text of an error."""
 
-    def __init__(self, worker: Worker, message: SplitMessage, request: SplitRequest, step: Step) -> None:
+    def __init__(
+        self, worker: Worker, access: FileAccess, message: SplitMessage, request: SplitRequest, step: Step
+    ) -> None:
         self._worker = worker
+        self._access = access
         self._instance = worker.instance
         self._message = message
         self._request = request
@@ -59,7 +63,7 @@ class Attempt:
             return None
         self._instance.note_split_progress(self._request.functions[0])
         known = self._worker.answers_for(self._message.effect.batch.header.job)
-        source = SplitInput(self._worker, self._request, self._types, self._step, self._answer, known)
+        source = SplitInput(self._worker, self._access, self._request, self._types, self._step, self._answer, known)
         if self._is_sure_to_run_rows():
             source.start_downloads()  # they overlap with the requests that check the sinks
         sinks = self._open_sinks()
@@ -95,7 +99,7 @@ class Attempt:
                 raise Refused(f"the worker has no function {function!r}")
             code = getattr(inspect.unwrap(instance.functions[function]), "__code__", None)
             if code is not None and code.co_filename.startswith(PACKAGE):  # it stands for a function in another program
-                raise Refused("a direct job needs a server that is written in Python: omit direct=True")
+                raise Refused(f"a direct job needs a server that is written in Python: omit {self._access.option}")
             if reason := instance.denial_reason(dataclasses.replace(header, route=self._route, stage=stage)):
                 raise Forbidden(reason)
 
@@ -105,7 +109,7 @@ class Attempt:
         sinks = []
         for index, target in enumerate(self._request.targets):
             self._step.begin(f"{without_secrets(target.url)} cannot be written", "checking")
-            sinks.append(SinkFiles(index, target, self._worker.allowed, self._types, self._answer))
+            sinks.append(SinkFiles(index, target, self._access, self._types, self._answer))
         return sinks
 
     # -- dividing -----------------------------------------------------------------------------------------------------

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from math import ceil
-from typing import Iterator
+from typing import Hashable, Iterator
 
 import msgspec
 
 from palm.connectors.files.formats.csv_header import CsvHeader
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey
+from palm.connectors.files.storage.concurrency import BackgroundCall
 from palm.connectors.files.storage.locations import FileInfo, without_secrets
 from palm.direct.messages import Answer, Conclusions, SplitRequest
 from palm.direct.splits import FileRange, has_version
 from palm.direct.worker.block_size import BlockSize
+from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.problems import Step
 from palm.direct.worker.ranges import RangeReader, Rows
 from palm.direct.worker.small_files import SmallFiles, content_key
-from palm.direct.worker.storage import InputLocation
 from palm.direct.worker.worker import BucketAnswers, Worker
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
@@ -30,20 +33,28 @@ class SplitInput:
     """
 
     def __init__(
-        self, worker: Worker, request: SplitRequest, types: JobTypes, step: Step, answer: Answer, known: BucketAnswers
+        self,
+        worker: Worker,
+        access: FileAccess,
+        request: SplitRequest,
+        types: JobTypes,
+        step: Step,
+        answer: Answer,
+        known: BucketAnswers,
     ) -> None:
         self._worker = worker
+        self._access = access
         self._request = request
         self._types = types
         self._step = step
         self._answer = answer
         self._unchecked: FileRange | None = None
         """The range that is being read. Its file must be checked again afterwards."""
+        self._running_checks = deque[tuple[FileRange, BackgroundCall[FileInfo | None]]]()
         step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
-        worker.allowed.check_url(request.url)
         known.is_directory.update(request.known_directories)
-        self._location = InputLocation(request.url, worker.cache, known.is_directory)
-        self._small_files = SmallFiles(worker, request, self._location, known)
+        self._location = access.locate_source(request.url, worker.cache, known.is_directory)
+        self._small_files = SmallFiles(worker, access, request, self._location, known)
 
     def start_downloads(self) -> None:
         """Begin to download the first small files for `blocks`, without waiting for them."""
@@ -73,12 +84,25 @@ class SplitInput:
                     self._step.begin(self._subject_for(file_range), "reading")  # the caller has been writing
                 if download and download.is_fresh:
                     self._unchecked = None
+                    self._check_in_background(file_range)
                 self._check_unchanged()
 
     def finish(self) -> None:
         """Call this once the answer has its rest. Raises JobChanged if a partly read file has changed."""
         self._check_unchanged()
+        self._finish_checks(keep=0)
         self._small_files.release(self._answer.rest)
+
+    def _check_in_background(self, file_range: FileRange) -> None:
+        """Check that a small file was complete. Waiting for each answer would take longer than reading the file."""
+        if self._location.has_growing_files:
+            check = BackgroundCall(partial(self._location.file_info, file_range.file))
+            self._running_checks.append((file_range, check))
+            self._finish_checks(keep=self._location.max_requests)
+
+    def _finish_checks(self, keep: int) -> None:
+        while len(self._running_checks) > keep:
+            self._check_version(*self._running_checks.popleft())
 
     def _add_header(self, header: CsvHeader | None) -> None:
         headers = self._answer.headers
@@ -103,10 +127,10 @@ class SplitInput:
         """Open a range. `confirmed` describes its file, if a download has just shown that it is the listed one."""
         request = self._request
         self._step.begin(self._subject_for(file_range), "checking")
-        self._worker.allowed.check_name(request.url, self._location, file_range.file)
+        self._access.check_name(request.url, self._location, file_range.file)
         info = confirmed or self._check_version(file_range)
         self._step.begin(self._subject_for(file_range), "reading")
-        self._location.expect(content_key(request, file_range), info, self._expected_stop(file_range))
+        self._location.expect(content_key(self._access, request, file_range), info, self._expected_stop(file_range))
         key = self._key_for(file_range)
         decisions = self._worker.decisions.get(key) or FileDecisions()
         if request.conclusions is not None:
@@ -130,23 +154,23 @@ class SplitInput:
         request = self._request
         return request.conclusions is not None and len(request.split.ranges) == 1 and not file_range.is_whole_file
 
-    def _keep_decisions(self, key: bytes, decisions: FileDecisions) -> None:
+    def _keep_decisions(self, key: Hashable, decisions: FileDecisions) -> None:
         self._worker.remember(key, decisions)
         if len(self._request.split.ranges) == 1:
             self._answer.conclusions = Conclusions.of(decisions)
 
-    def _key_for(self, file_range: FileRange) -> bytes:
+    def _key_for(self, file_range: FileRange) -> Hashable:
         """Identify a file together with all that affects how it is read."""
         request = self._request
         parts = request.url, file_range.name, file_range.version, request.options, request.functions
-        return msgspec.msgpack.encode(parts)
+        return self._access.scope, msgspec.msgpack.encode(parts)
 
     def _subject_for(self, file_range: FileRange) -> str:
         return f"{file_range.file} in {self._location.url} cannot be read"
 
-    def _check_version(self, file_range: FileRange) -> FileInfo:
+    def _check_version(self, file_range: FileRange, started: BackgroundCall[FileInfo | None] | None = None) -> FileInfo:
         self._step.begin(self._subject_for(file_range), "checking")
-        info = self._location.file_info(file_range.file)
+        info = started.result() if started else self._location.file_info(file_range.file)
         if info is not None and has_version(info, file_range.version):
             return info
         seen = "no" if info is None else "another"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from typing import Any, Sequence
 
@@ -10,10 +11,13 @@ from msgspec.structs import replace
 
 from palm.core.effect import Invoke
 from palm.core.message import Status
-from palm.core.text.names import SPLIT
+from palm.core.text.names import SHIPPED
 from palm.direct.messages import Answer, SplitRequest, decode_request
 from palm.direct.worker.attempt import Attempt
-from palm.direct.worker.problems import Step, is_storage_error, problem_of
+from palm.direct.worker.file_access import FileAccess
+from palm.direct.worker.file_channel import FileChannel
+from palm.direct.worker.problems import Refused, Step, is_storage_error, problem_of
+from palm.direct.worker.shipped_files import ShippedFiles
 from palm.direct.worker.storage import drop_connections
 from palm.direct.worker.turn import SplitMessage
 from palm.direct.worker.worker import Worker
@@ -26,7 +30,7 @@ KEEP_CACHE_NS = 30_000_000_000
 
 
 class SplitQueue:
-    """The queue of the built-in function that runs splits. Implements `CallQueue`."""
+    """The queue of the built-in functions that run splits. Implements `CallQueue`."""
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
@@ -39,7 +43,7 @@ class SplitQueue:
         for sequence, payload in zip(effect.batch.sequences, effect.batch.payloads, strict=True):
             batch = replace(effect.batch, sequences=[sequence], payloads=[payload])
             message = SplitMessage(replace(effect, batch=batch), context.outcomes)
-            context.reporter.add(SPLIT, message)
+            context.reporter.add(batch.header.target.function, message)
             context.executor.execute_in_threads(self._run, [message], partial(self._report, message))
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
@@ -62,22 +66,52 @@ class SplitQueue:
 
     def _run(self, message: SplitMessage) -> bytes | Status:
         step = Step("a split is invalid")
-        request = None
+        batch = message.effect.batch
+        # The function alone decides whose files are used, so no request can lead a shipped split to the worker's own.
+        run = self._run_shipped if batch.header.target.function == SHIPPED else self._run_direct
         try:
-            [payload] = message.effect.batch.payloads
+            [payload] = batch.payloads
             assert isinstance(payload, bytes), "no earlier stage has failed"
-            request = decode_request(payload)
-            answer = Attempt(self.worker, message, request, step).run()
+            answer = run(message, decode_request(payload), step)
+        except Exception as error:  # the request is malformed
+            answer = Answer(problem=problem_of(error, step, has_reconnected=False))
+        if isinstance(answer, Status):
+            return answer
+        answer.peer = self.worker.instance.host.transport.peer
+        return msgspec.msgpack.encode(answer)
+
+    def _run_direct(self, message: SplitMessage, request: SplitRequest, step: Step) -> Answer | Status:
+        ending = self._attempt(self.worker.allowed, message, request, step)
+        if not isinstance(ending, Exception):
+            return ending
+        has_reconnected = is_storage_error(ending, step) and _reconnect(request)
+        return Answer(problem=problem_of(ending, step, has_reconnected=has_reconnected))
+
+    def _run_shipped(self, message: SplitMessage, request: SplitRequest, step: Step) -> Answer | Status:
+        if request.shipping is None:
+            raise Refused("a shipped split must say how to get its files from the client")
+        with closing(FileChannel(self.worker, message, request.shipping)) as channel:
+            files = ShippedFiles(channel, request.shipping, scope=message.effect.batch.header.job)
+            ending = self._attempt(files, message, request, step)
+        if not isinstance(ending, Exception):
+            return ending
+        if channel.ending is not None:
+            return channel.ending
+        if channel.has_failed and is_storage_error(ending, step):
+            # Another worker would do no better. One more attempt outlasts a brief error, or finds the changed file.
+            return Answer(problem=replace(problem_of(ending, step, has_reconnected=True), is_local=False))
+        return Answer(problem=problem_of(ending, step, has_reconnected=False))
+
+    def _attempt(
+        self, access: FileAccess, message: SplitMessage, request: SplitRequest, step: Step
+    ) -> Answer | Status | Exception:
+        try:
+            return Attempt(self.worker, access, message, request, step).run() or Status.BUSY
         except JobCancelled:
             return Status.CANCELLED
         except Exception as error:  # every filesystem and decompressor has its own exceptions
             self.worker.cache.clear()  # a file may have changed while it was downloaded
-            has_reconnected = request is not None and is_storage_error(error, step) and _reconnect(request)
-            answer = Answer(problem=problem_of(error, step, has_reconnected=has_reconnected))
-        if answer is None:
-            return Status.BUSY
-        answer.peer = self.worker.instance.host.transport.peer
-        return msgspec.msgpack.encode(answer)
+            return error.with_traceback(None)  # its frames hold the attempt's rows
 
 
 def _reconnect(request: SplitRequest) -> bool:

@@ -24,8 +24,8 @@ from palm.connectors.files.sink.index_check import IndexCheck
 from palm.connectors.files.sink.partitioning import Partitioner
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
-from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.attempt_files import AttemptFiles, NewFile
+from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.partition_buffer import PartitionBuffer
 from palm.direct.worker.ranges import Rows
 from palm.errors import BadRequest, ResultRejected
@@ -52,15 +52,15 @@ _SCRATCH = re.compile(r"\.palm-\w+-\w+")
 class SinkFiles:
     """Writes the files of one attempt for one sink. Raises OSError unless it sees the client's hidden directory."""
 
-    def __init__(self, index: int, target: Target, allowed: AllowedFiles, types: JobTypes, answer: Answer) -> None:
+    def __init__(self, index: int, target: Target, access: FileAccess, types: JobTypes, answer: Answer) -> None:
         self.index = index
         self.target = target
         self._types = types
         self._answer = answer
-        self.location = allowed.locate(target.url, is_output=True)
+        self.location = access.locate_sink(index, target.url)
         if not _SCRATCH.fullmatch(target.scratch):
             raise BadRequest(f"{target.scratch!r:.80} is not the hidden directory of a job")
-        allowed.check_name(target.url, self.location, target.scratch)
+        access.check_name(target.url, self.location, target.scratch)
         self._files = AttemptFiles(self.location, target.scratch)
         self._index_check = IndexCheck(self.location.url, target.format, types)
         self._is_folder = "{id}" in self.location.pattern

@@ -13,6 +13,7 @@ from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.connectors.files.storage.read_ahead import Download, ReadAhead, is_recent, small_file_bytes
 from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
+from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.worker import BucketAnswers, Worker
 
 MIN_TURN_FILES = 4
@@ -22,10 +23,13 @@ MIN_TURN_FILES = 4
 class SmallFiles:
     """The downloads of one attempt. A file that has been cut or begun is left to be read in ranges."""
 
-    def __init__(self, worker: Worker, request: SplitRequest, location: Location, known: BucketAnswers) -> None:
+    def __init__(
+        self, worker: Worker, access: FileAccess, request: SplitRequest, location: Location, known: BucketAnswers
+    ) -> None:
         self._known = known
         self._downloaded_at = known.downloaded_at
         self._worker = worker
+        self._access = access
         self._request = request
         self._location = location
         self._ranges = {file_range.file: file_range for file_range in request.split.ranges}
@@ -79,7 +83,7 @@ class SmallFiles:
         return max(MIN_TURN_FILES, round(done_files * (self._request.run_s - elapsed_s) / elapsed_s))
 
     def _fetch(self, file: FileInfo) -> FileInfo:
-        self._worker.allowed.check_name(self._request.url, self._location, file.name)
+        self._access.check_name(self._request.url, self._location, file.name)
         if self._cached_blocks(file) is not None and self._is_current(file):
             return file
         content = download(self._location, file, 0, file.size or 0)
@@ -92,7 +96,7 @@ class SmallFiles:
         return is_recent(self._downloaded_at.get(self._key_of(file), -inf)) or is_current(self._location, file)
 
     def _key_of(self, file: FileInfo) -> Hashable:
-        return content_key(self._request, self._ranges[file.name])
+        return content_key(self._access, self._request, self._ranges[file.name])
 
     def _cached_blocks(self, file: FileInfo) -> list[bytes] | None:
         keys = self._block_keys(file).values()
@@ -105,8 +109,8 @@ class SmallFiles:
         return {offset: (key, offset // BLOCK_BYTES) for offset in range(0, file.size or 0, BLOCK_BYTES)}
 
 
-def content_key(request: SplitRequest, file_range: FileRange) -> Hashable:
-    return request.prefix, file_range.name, file_range.version
+def content_key(access: FileAccess, request: SplitRequest, file_range: FileRange) -> Hashable:
+    return access.scope, request.prefix, file_range.name, file_range.version
 
 
 def _listed_file(file_range: FileRange) -> FileInfo:

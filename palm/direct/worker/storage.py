@@ -34,6 +34,9 @@ class StorageError(OSError):
 class InputLocation(Location):
     """The input of one attempt, with the worker's own credentials. Call `expect` before opening a file."""
 
+    has_growing_files = False
+    """Whether a file that was downloaded whole may have been incomplete. An object in a bucket never is."""
+
     def __init__(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> None:
         super().__init__(url, {}, known_directories=known_directories)
         self._cache = cache

@@ -15,6 +15,7 @@ from palm.connectors.files.storage.block_cache import BlockCache
 from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.flat_functions import FlatFunction, flat_function
 from palm.direct.worker.storage import CACHE_BYTES
+from palm.direct.worker.transfer_window import TransferWindow
 from palm.payloads.column_types import FunctionColumns
 from palm.ports.host import Signal
 from palm.runtime.server_instance import ServerInstance
@@ -43,13 +44,15 @@ class BucketAnswers:
 
 
 class Worker:
-    """An instance that was started with `--allow-files`. Several splits may use it at once, each on its own thread.
+    """An instance that runs splits. Several may use it at once, each on its own thread.
 
     Attributes:
         numbers: Yields the numbers for `RowMessages`.
         cache: The recent blocks of remote input files.
         decisions: The decisions about recent CSV files.
         answers_for: Returns the `BucketAnswers` for the id of the job whose messages are a run's splits.
+        windows_for: Returns a shipped run's windows for reading and for writing, given the same id.
+        file_call_numbers: Yields the numbers for `FileCall`.
     """
 
     def __init__(
@@ -60,8 +63,10 @@ class Worker:
         self.allowed = AllowedFiles(instance.settings.allow_files)
         self.numbers = count()
         self.cache = BlockCache(CACHE_BYTES)
-        self.decisions: OrderedDict[bytes, FileDecisions] = OrderedDict()
+        self.decisions: OrderedDict[Hashable, FileDecisions] = OrderedDict()
         self.answers_for = lru_cache(REMEMBERED_RUNS)(lambda job: BucketAnswers())
+        self.windows_for = lru_cache(REMEMBERED_RUNS)(lambda job: (TransferWindow(), TransferWindow()))
+        self.file_call_numbers = count()
         self._tracing = tracing
 
     @cached_property
@@ -87,7 +92,7 @@ class Worker:
             flat.wrap_method(wrap)  # so that the simulator sees these calls too, and can inject faults
         return flat
 
-    def remember(self, key: bytes, decisions: FileDecisions) -> None:
+    def remember(self, key: Hashable, decisions: FileDecisions) -> None:
         """Keep a file's decisions for its other splits. Their threads need the atomic `popitem`."""
         self.decisions[key] = decisions
         if len(self.decisions) > REMEMBERED_FILES:

@@ -1,5 +1,5 @@
 """Sorts the monitoring messages that reach a client: answers to its status queries, requests to cancel a job, and
-notices for its named jobs.
+notices and file calls for its named jobs.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from typing import Callable, Iterator
 
 from palm.core.message import Peer
 from palm.wire.monitoring import CancelJob, InstanceReport, LostTypes, decode_monitoring
+from palm.wire.shipping import FileCall
 
 
 class MonitoringInbox:
@@ -22,6 +23,8 @@ class MonitoringInbox:
         """
         self.lost_type_receivers: dict[str, Callable[[LostTypes], None]] = {}
         """The callback of each running named job, by its prefix. Any thread may change this."""
+        self.file_servers: dict[bytes, Callable[[Peer, FileCall], None]] = {}
+        """The callback of each shipped split in flight, by its token. Any thread may change this."""
         self._queries: dict[int, dict[Peer, InstanceReport]] = {}
         self._last_number = 0
 
@@ -33,6 +36,8 @@ class MonitoringInbox:
                 self._on_cancel(number)
             case LostTypes() as lost if receive := self.lost_type_receivers.get(lost.origin):
                 receive(lost)
+            case FileCall() as call if serve := self.file_servers.get(call.token):
+                serve(peer, call)
 
     @contextmanager
     def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:

@@ -44,7 +44,7 @@ class InstanceRecord:
         Raises StartFailed if the record is so large that clients would ignore it, and calls `warn` if those of older
         releases may.
         """
-        required = replace(self._instance, capacities=(), release="")
+        required = replace(self._instance, capacities=(), release="", takes_shipped=None)
         size, count = len(encode_instance(required)), len(self._instance.functions)
         cause = f"the {count} function names of {self._instance.server} make its registry record {size} bytes long"
         if size + _GROWTH_BYTES > MAX_RECORD_BYTES:

@@ -41,6 +41,7 @@ from itertools import chain
 from math import inf
 from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 
+from palm.core.text.names import SHIPPED
 from palm.errors import JournalError, PalmError
 from palm.journal.connection_limits import advice_for, reached_limit
 from palm.journal.stalls import DeadDispatchers, LabelledWriter, dispatcher_label
@@ -138,7 +139,9 @@ class Dispatcher:
         """The texts that the journal's listener has received, each with the host's time."""
         self._own_notices: deque[str] = deque()
         self._inbox = Inbox(self._id)
-        self._can_overlap_tasks = any(not capacity.is_plain for capacity in instance.capacities.values())
+        self._can_overlap_tasks = any(
+            not capacity.is_plain for name, capacity in instance.capacities.items() if name != SHIPPED
+        )
         self._unsubscribe: Callable[[], object] | None = None
         self._has_claimed = False
         """Whether this dispatcher has made a claim since it last was idle."""

@@ -130,6 +130,10 @@ class FileSink:
                 self._write_bytes(f"{self.scratch}/append", b"")
             self._write_marker()
 
+    @property
+    def location(self) -> Location:
+        return self._location
+
     def _write_marker(self) -> None:
         marker = f"{self.scratch}/{OPENED_MARKER}"
         if not self._location.has_buckets:

@@ -141,9 +141,7 @@ class ColumnFile(io.IOBase):
         """Use the filesystem's own file, which repeats a response that breaks off. Returns the first block."""
         start, stop = blocks[0].start, blocks[-1].stop
         try:
-            with nullcontext(self._pinned) if self._pinned else open_version(self._location, self._info) as file:
-                file.seek(start)
-                content = bytes(file.read(stop - start))
+            content = self._read_range(start, stop)
         except (OSError, MemoryError):
             raise
         except Exception as error:  # any other class would be taken for a damaged file
@@ -152,6 +150,13 @@ class ColumnFile(io.IOBase):
             raise OSError(f"{stop - start} bytes were requested, but {len(content)} have arrived")
         self._keep(blocks, content)
         return content[: blocks[0].stop - start]
+
+    def _read_range(self, start: int, stop: int) -> bytes:
+        if self._location.serves_listed_versions:
+            return download(self._location, self._info, start, stop)
+        with nullcontext(self._pinned) if self._pinned else open_version(self._location, self._info) as file:
+            file.seek(start)
+            return bytes(file.read(stop - start))
 
     def _keep(self, blocks: list[Span], content: bytes) -> None:
         start = blocks[0].start

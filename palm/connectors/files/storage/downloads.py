@@ -24,7 +24,7 @@ def download(location: Location, file: FileInfo, start: int, stop: int) -> bytes
         content = sync(location.fs.loop, _read_version, location.fs, path, file, start, stop)
     else:
         content = location.fs.cat_file(path, start=start, end=stop) if stop > start else b""
-        if not is_current(location, file):
+        if not location.serves_listed_versions and not is_current(location, file):
             raise OSError(_CHANGED)
     if len(content) != stop - start:
         raise OSError(f"{stop - start} bytes were requested, but {len(content)} have arrived")

@@ -143,8 +143,6 @@ class Location:
         is_output: bool = False,
         known_directories: dict[str, bool] | None = None,
     ) -> None:
-        from fsspec.implementations.local import LocalFileSystem  # imported late, because most programs use no files
-
         self.url = without_secrets(url)
         self.key = without_container(self.url)
         """The URL under which a job stores the records of a sink."""
@@ -156,6 +154,15 @@ class Location:
         """The content of the file that is being read, by its name, if it was read ahead."""
         self.tables: dict[str, str] = {}
         """The result of `find_tables` for the listings so far."""
+        self.known_directories = {} if known_directories is None else known_directories
+        self.serves_listed_versions = False
+        """Whether `fs.cat_file` itself fails for a file that has changed, and repeats a request that breaks off."""
+        self._connect(url, storage_options, is_output)
+
+    def _connect(self, url: str, storage_options: Mapping[str, Any], is_output: bool) -> None:
+        """Set `fs` and the attributes that describe it, `root` and `pattern`."""
+        from fsspec.implementations.local import LocalFileSystem  # imported late, because most programs use no files
+
         try:
             self.fs, path = _filesystem(url, storage_options)
         except (ImportError, ValueError) as error:
@@ -172,7 +179,6 @@ class Location:
             self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
         if self.is_s3:
             use_fast_session(self.fs)
-        self.known_directories = {} if known_directories is None else known_directories
         self._used_prefixes: dict[str, bool] = {}
         self._globs: set[str] = set()
         """The paths with wildcards that are known not to be the name of a file or directory."""

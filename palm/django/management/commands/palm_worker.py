@@ -48,6 +48,8 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
         parser.add_argument("--queue-name", metavar="NAME[,...]", help="queues to run (default: all in QUEUES)")
         parser.add_argument("--concurrency", type=workers, metavar="N", help="tasks at once per queue (default: 1)")
         add_serving_options(parser)
+        # Abbreviations, which `--no-shipped-jobs` would make ambiguous.
+        parser.add_argument("--no", "--no-", dest="no_color", action="store_true", help=argparse.SUPPRESS)
         parser.set_defaults(journal="", namespace=None)
 
     def check(self, *arguments: Any, **options: Any) -> None:
