@@ -14,7 +14,7 @@ from typing import Any
 from uuid import UUID
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from palm.connectors.files.formats.csv_cells import Spellings
 from palm.connectors.files.formats.csv_header import CsvHeader
@@ -147,7 +147,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     survey: Survey | None = None
     allows_new_chunks: bool = False
     known_directories: dict[str, bool] = {}
-    shipping: Shipping | None = None
+    shipping: Shipping | UnsetType = UNSET  # not None, which would be sent, and change the traces of other jobs
 
 
 class Failed(Struct, frozen=True):

@@ -197,7 +197,7 @@ def test_no_name_in_a_split_leads_to_a_file_of_the_worker(sim, monkeypatch, url,
 
 def test_shipped_split_without_a_token_does_not_become_a_direct_one(sim, monkeypatch):
     write_orders(sim.folder / "in.csv", 3)
-    change_requests(monkeypatch, lambda request: replace(request, shipping=None))
+    change_requests(monkeypatch, lambda request: replace(request, shipping=msgspec.UNSET))
     sim.serve(Shop, allow_files=[sim.folder])
     with pytest.raises(BadRequest, match="from the client"):
         bill(sim)

@@ -19,6 +19,7 @@ from palm.direct.client.served_sink import ServedSink
 from palm.direct.worker import file_channel
 from palm.direct.worker.file_channel import FileChannel
 from palm.sim.draws import Fixed
+from palm.sim.kernel import Trace
 from palm.sim.rules import Link
 from palm.testing import Simulation
 from palm.wire.shipping import Read, Write
@@ -102,6 +103,18 @@ def test_internal_function_is_neither_shown_nor_callable(sim):
     assert b"_shipped" not in client.call("shop._stats", b"")
     with pytest.raises(palm.NoSuchFunction):
         client.call("shop._shipped", b"")
+
+
+def test_simulation_without_shipped_jobs_sends_nothing_about_them(sim, monkeypatch):
+    """Otherwise its `trace_hash` would differ from that of earlier releases."""
+    sent = []
+    monkeypatch.setattr(Trace, "record", lambda trace, source, destination, fate, *parts: sent.extend(parts))
+    write_orders(sim.folder / "in.csv", 3)
+    sim.serve(Shop, allow_files=[sim.folder])
+    bill(sim, direct=True)
+    traffic = b"".join(sent).replace(bytes(sim.folder), b"")
+    assert b'"selects"' in traffic and b"known_directories" in traffic  # the registry record and a split
+    assert b"shipped" not in traffic and b"shipping" not in traffic
 
 
 def test_abbreviation_of_namespace_keeps_its_meaning():

@@ -88,7 +88,7 @@ class SplitQueue:
         return Answer(problem=problem_of(ending, step, has_reconnected=has_reconnected))
 
     def _run_shipped(self, message: SplitMessage, request: SplitRequest, step: Step) -> Answer | Status:
-        if request.shipping is None:
+        if request.shipping is msgspec.UNSET:
             raise Refused("a shipped split must say how to get its files from the client")
         with closing(FileChannel(self.worker, message, request.shipping)) as channel:
             files = ShippedFiles(channel, request.shipping, scope=message.effect.batch.header.job)
