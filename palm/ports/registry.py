@@ -8,9 +8,10 @@ deadline (`timeout_s` in the implementation's settings) and raises only subclass
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import AsyncIterator, Literal, NewType, Protocol, Sequence
+
+from msgspec import Struct
 
 Revision = NewType("Revision", int)
 LeaseId = NewType("LeaseId", int)
@@ -18,8 +19,7 @@ LeaseId = NewType("LeaseId", int)
 NO_LEASE = LeaseId(0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Record:
+class Record(Struct, frozen=True, kw_only=True):
     """An etcd key and its value.
 
     `version` is 1 when the key is created, and increases with each put. `lease` is 0 if the key has no lease.
@@ -33,8 +33,7 @@ class Record:
     lease: LeaseId = NO_LEASE
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Listing:
+class Listing(Struct, frozen=True, kw_only=True):
     """The result of a linearizable read at `revision`. Records are sorted by the UTF-8 bytes of their keys."""
 
     records: tuple[Record, ...]
@@ -45,8 +44,7 @@ class Listing:
         return next((record for record in self.records if record.key == key), None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Lease:
+class Lease(Struct, frozen=True, kw_only=True):
     """A lease that the registry has granted. The registry chooses the time to live `ttl_s`, which may be longer than
     the one requested.
     """
@@ -55,8 +53,7 @@ class Lease:
     ttl_s: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StorageUsage:
+class StorageUsage(Struct, frozen=True, kw_only=True):
     """The size of one etcd member's database. etcd rejects all writes once `size_bytes` reaches the quota."""
 
     size_bytes: int
@@ -83,8 +80,7 @@ class ChangeKind(Enum):
     DELETE = "delete"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WatchEvent:
+class WatchEvent(Struct, frozen=True, kw_only=True):
     """One change reported by a watch.
 
     For a DELETE, `record.value` is empty, `record.version` is 0, and `record.mod_revision` is the revision of the
@@ -95,8 +91,7 @@ class WatchEvent:
     record: Record
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Compare:
+class Compare(Struct, frozen=True, kw_only=True):
     """A condition of an etcd transaction. Comparing "version" with 0 tests that the key does not exist."""
 
     key: str
@@ -105,20 +100,17 @@ class Compare:
     value: int | bytes = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Put:
+class Put(Struct, frozen=True, kw_only=True):
     key: str
     value: bytes
     lease: LeaseId = NO_LEASE
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Delete:
+class Delete(Struct, frozen=True, kw_only=True):
     key: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Get:
+class Get(Struct, frozen=True, kw_only=True):
     """A read operation inside an etcd transaction. The operation reads the key `key` or, if `prefix` is true, all keys
     that start with `key`.
     """
@@ -130,8 +122,7 @@ class Get:
 Operation = Put | Delete | Get
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Committed:
+class Committed(Struct, frozen=True, kw_only=True):
     """The result of a transaction: which branch ran, at which revision, and one response per operation.
 
     The response to a `Get` holds the records that were read, the response to a `Delete` is the number of deleted keys,

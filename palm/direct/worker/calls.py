@@ -7,9 +7,10 @@ them. The thread of the split uses this module, and hands everything else to the
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Callable, Iterable, Iterator
+
+from msgspec import Struct, field
 
 from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Finished
@@ -33,8 +34,7 @@ MAX_WAITING_ROWS, MAX_WAITING_BYTES = 32_768, 64 << 20
 """The most rows that are kept behind a slow one."""
 
 
-@dataclass(slots=True)
-class _Running:
+class _Running(Struct):
     """A block at one stage of the route.
 
     Attributes:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal
+
+from msgspec import Struct
 
 from palm.connectors.files.storage.locations import error_text
 from palm.direct.messages import Problem
@@ -19,8 +20,7 @@ class Refused(BadRequest):
     """The server cannot run the job directly, whatever its files."""
 
 
-@dataclass(slots=True)
-class Step:
+class Step(Struct):
     """The part of an attempt that is in progress. `subject` begins the message for an error that is raised now."""
 
     subject: str

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec import Struct, field
 
 from palm.connectors.files.formats.block import Block, ColumnRows
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
@@ -50,8 +50,7 @@ DEADLINE_ROWS = 64
 """The most rows if they have a deadline, because it also counts their wait behind the others of their block."""
 
 
-@dataclass(slots=True)
-class Rows:
+class Rows(Struct):
     """Consecutive messages of a range.
 
     Attributes:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import count
 from typing import Callable, Hashable
 
 import msgspec
+from msgspec import Struct, field
 
 from palm.connectors.files.formats.csv_rows import FileDecisions
 from palm.connectors.files.storage.block_cache import BlockCache
@@ -28,8 +28,7 @@ REMEMBERED_FILES = 64
 REMEMBERED_RUNS = 8
 
 
-@dataclass(slots=True)
-class BucketAnswers:
+class BucketAnswers(Struct):
     """The answers of a bucket during one run of a job, which spare its later splits the same requests.
 
     Attributes:
