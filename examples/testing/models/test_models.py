@@ -214,7 +214,7 @@ def run(machine, examples):
 @pytest.mark.xfail(strict=True, raises=AssertionError)
 @pytest.mark.parametrize("machine", FIXES)
 def test_server_with_the_bug(machine):
-    run(machine, examples=40)
+    run(machine, examples=100)
 
 
 @pytest.mark.parametrize("machine", FIXES)

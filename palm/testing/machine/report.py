@@ -38,10 +38,12 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
         lines.append(
             f"PALM ran {names} again for the same call, and a second effect would explain the history.\n"
             "The usual fix is to save `self.message.id` and the answer in the same atomic write as the change.\n"
-            "If losing the call is better than repeating it, give the function the option `at_most_once=True`.\n"
             f"If a second effect is acceptable, add `repeats = {{{names}}}` to the machine."
         )
-    return _report(lines, call, history, timeline)
+    report = _report(lines, call, history, timeline)
+    if violation.repeated:
+        report += "\nIf losing the call is better than repeating it, give the function the option `at_most_once=True`."
+    return report
 
 
 def describe_error(call: Call, history: Sequence[Call], timeline: Timeline) -> str:
