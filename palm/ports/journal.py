@@ -24,8 +24,13 @@ MAX_BUFFERED_BYTES = 4_096
 TIMEOUT_S: ContextVar[float] = ContextVar("journal_timeout_s", default=float("inf"))
 """The current thread's limit on each wait for the database. Set it with `journal_timeout`."""
 
-DEFAULT_TCP_USER_TIMEOUT_MS = 15_001
-"""libpq's `tcp_user_timeout` for PALM's own connections. The odd value lets the simulator tell it from a user's."""
+TCP_DEFAULTS = {
+    "keepalives_idle": "5",
+    "keepalives_interval": "2",
+    "keepalives_count": "3",
+    "tcp_user_timeout": "15000",
+}
+"""libpq's TCP settings for PALM's own connections, by which the simulator also recognizes them."""
 
 DEFAULT_TIMEOUT_S = 60.0
 """The limit in `timed_transaction` for a caller that has no timeout of its own."""

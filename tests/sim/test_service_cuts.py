@@ -457,7 +457,7 @@ def test_tcp_user_timeout_limits_connecting():
     assert ended[1] == pytest.approx(3, abs=0.2)
 
 
-@pytest.mark.parametrize(("query", "fails"), [("", False), ("?tcp_user_timeout=15000", True)])
+@pytest.mark.parametrize(("query", "fails"), [("", False), ("?tcp_user_timeout=14000", True)])
 def test_journal_waits_for_the_heal_unless_the_user_sets_tcp_user_timeout(query, fails):
     database = database_at(DATABASE + query)  # before the simulation, like a module's `Table`
 
@@ -472,4 +472,4 @@ def test_journal_waits_for_the_heal_unless_the_user_sets_tcp_user_timeout(query,
         sim.at(1, lambda: sim.cut("holder[0] <-> postgres", seconds=19))
         sim.run(21)
     assert isinstance(ended[0], JournalError) if fails else ended[0] is None
-    assert ended[1] == pytest.approx(17 if fails else 20, abs=0.2)
+    assert ended[1] == pytest.approx(16 if fails else 20, abs=0.2)

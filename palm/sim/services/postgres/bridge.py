@@ -13,12 +13,19 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from select import POLLIN, POLLOUT
 
-from palm.ports.journal import DEFAULT_TCP_USER_TIMEOUT_MS
+from palm.ports.journal import TCP_DEFAULTS
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets
 from palm.sim.services.connection import Connection
 from palm.sim.services.service import LOOPBACK, Service
 from palm.sim.user_code.effects import current_process
+
+_TCP_OPTIONS = {
+    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_interval": "TCP_KEEPINTVL",
+    "keepalives_count": "TCP_KEEPCNT",
+    "tcp_user_timeout": "TCP_USER_TIMEOUT",
+}
 
 
 class Bridge:
@@ -156,7 +163,10 @@ def _user_timeout_ns(descriptor: int) -> int:
     if not hasattr(_socket, "TCP_USER_TIMEOUT"):
         return 0
     with closing(_socket.socket(fileno=os.dup(descriptor))) as probe:
-        timeout_ms = probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_USER_TIMEOUT)
-    if timeout_ms == DEFAULT_TCP_USER_TIMEOUT_MS:  # scenarios rely on a journal that waits for the heal in both worlds
+        settings = {
+            name: str(probe.getsockopt(_socket.IPPROTO_TCP, getattr(_socket, option)))
+            for name, option in _TCP_OPTIONS.items()
+        }
+    if settings == TCP_DEFAULTS:  # scenarios rely on a journal that waits for the heal in both worlds
         return 0
-    return timeout_ms * 1_000_000
+    return int(settings["tcp_user_timeout"]) * 1_000_000

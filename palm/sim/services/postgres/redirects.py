@@ -31,6 +31,9 @@ _SESSION_PARAMETERS = (
     "connect_timeout",
     "tcp_user_timeout",
     "keepalives",  # libpq ignores `tcp_user_timeout` if this is 0
+    "keepalives_idle",  # these three tell the bridge that a connection has PALM's defaults
+    "keepalives_interval",
+    "keepalives_count",
 )
 """The parameters of libpq that a redirected connection keeps. The others select a server, or authenticate with it."""
 
