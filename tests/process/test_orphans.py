@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -72,7 +71,7 @@ def test_exit_is_known_before_the_report_on_orphans_has_ended(monkeypatch) -> No
 
 def test_name_of_an_orphan_cannot_split_its_line(tmp_path: Path, monkeypatch) -> None:
     lines, program = [], tmp_path / "a\nb\u202e"
-    program.symlink_to(shutil.which("sh"))
+    program.symlink_to("/bin/sh")
     monkeypatch.setattr("palm.process.orphans.GRACE_S", 0)
     monkeypatch.setattr("palm.process.orphans.say", lambda text, level: lines.append(text))
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
