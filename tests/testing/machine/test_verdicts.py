@@ -1,4 +1,4 @@
-"""What a `ModelMachine` excuses, in which order it makes its final calls, and what its reports say."""
+"""The verdicts of a `ModelMachine`, the order of its final calls, and its reports."""
 
 from __future__ import annotations
 
