@@ -2,6 +2,9 @@
 
 A test books a seat for Ann, and sees Bob refused. Bob writes nothing, but might have if he had come at the same time.
 Whether he would depends on the test's rows, so such a pair is never left out because another test had a similar one.
+
+The replay starts with the rows from before the accepted write, and with those that the test has since added to other
+tables, such as Bob's login.
 """
 
 from __future__ import annotations

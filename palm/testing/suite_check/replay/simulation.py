@@ -2,6 +2,7 @@
 
 The test ran its application in one process, on the test's own database. In production, processes share a database but
 no memory. So each simulated process gets its own globals and connections, which lead to a copy of the database.
+An SQLAlchemy listener that the application adds to a class during a request exists only in that request's process.
 """
 
 from __future__ import annotations

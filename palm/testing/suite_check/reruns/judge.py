@@ -1,4 +1,8 @@
-"""Chooses the faults for one call of a test, and decides what each rerun shows."""
+"""Chooses the faults for one call of a test, and decides what each rerun shows.
+
+A test that fails halfway is compared with its normal run at the same statement. Before a finding is reported, the same
+fault is injected before the function starts: if the test fails then too, it relies on timing or on a server's memory.
+"""
 
 from __future__ import annotations
 
