@@ -3,6 +3,8 @@
 No index lists them, because every task would pay for it. The queries instead read a bounded number of tasks: both ends
 of each server's waiting tasks in the order of their due times, and the journal's newest tasks. A retry that lies in the
 middle of a larger backlog is missed until it nears the front.
+
+If a server has over 20,000 waiting and delayed tasks, only the 10,000 due first, due last and enqueued last are read.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A value does not always survive pydantic's JSON. Secrets are masked, a field can be written and read under different
 aliases, unset fields become set, and a union is decoded as the first member that fits. The codec restores what it can
 with marks, and refuses the rest. pydantic is imported only if a type hint uses it.
+
+A field with two aliases is sent under both. A `defaultdict` arrives with the factory that its hint implies.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ the notice. Without a receipt every dispatcher acts, so a wrong rank or a lost r
 A task that computes slows down the others in its process, so dispatchers announce when they become busy or idle. An
 idle one skips the busy ones that rank before it, and a busy one waits one more wave while any other is idle.
 
+Every idle dispatcher still queries the journal if a round trip to it takes more than 20 to 60 ms, from a route's third
+stage on, or if a task must wait for its `rate` or `batch`.
+
 This module does no I/O. All times are the host's (ns).
 """
 

@@ -1,4 +1,7 @@
-"""The clients of a `ModelMachine`. Each makes its calls one after another, and all of them record one history."""
+"""The clients of a `ModelMachine`. Each makes its calls one after another, and all of them record one history.
+
+Each call carries a trace id, and prefers its client's own instance.
+"""
 
 from __future__ import annotations
 

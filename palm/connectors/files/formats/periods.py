@@ -1,6 +1,9 @@
 """Turns the periods of pandas into text, such as `2026-03`. Arrow holds only their number since 1970, such as 674.
 
 Import this module only after `import_pyarrow` has succeeded.
+
+If the client lacks pandas, a job with `replace=True` does not check that its periods have the frequency of the files
+that stay, and an empty column of periods gets integers.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Without them, a first night of whole prices would settle the column as integers, and the job would then reject cents.
 Import this module only after `import_pyarrow` has succeeded.
+
+If a later integer in such a column is too large for a float, its file keeps `int64`, with a warning.
 """
 
 from __future__ import annotations
