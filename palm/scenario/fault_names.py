@@ -1,6 +1,6 @@
 """The faults that have two names: one in `faults=` and in a machine's calls, and another as a scenario's action.
 
-Every kind of test accepts both, and translates to its own on input, so reports and saved failures have one spelling.
+Both places accept either name, and translate to their own on input. Methods such as `sim.crash` have only one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Every way to test accepts both names of a fault, and does the same for either."""
+"""`faults=`, `sim.inject` and scenarios accept both names of a fault, and do the same for either."""
 
 from __future__ import annotations
 
@@ -100,7 +100,6 @@ def test_machine_enables_the_same_faults(names):
         assert state._palm_step_fault_kinds() == {names[0]}
         rules = [rule for rule in state.rules if rule.function.__name__ in ("crash", "freeze")]
         assert [rule.function.__name__ for rule in rules if rule.preconditions[0](state)] == [names[1]]
-        assert getattr(state, name) == getattr(state, names[1])
 
 
 @both_names
@@ -115,11 +114,7 @@ def test_pasted_steps_give_the_same_report(names):
     assert len(reports) == 1
 
 
-def test_mixin_keeps_its_own_pause():
-    class Player:
-        pause = 5
-
-    class Mixed(Machine, Player):
-        pass
-
-    assert Mixed().pause == 5
+@pytest.mark.parametrize("name", ["kill", "pause"])
+def test_machine_leaves_the_other_name_to_its_subclasses(name):
+    """A subclass may read its own flag with `getattr(self, "pause", False)`, and skip a check if it is set."""
+    assert not hasattr(Machine(), name)

@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import ExitStack, chdir, contextmanager
 from functools import cache, cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Awaitable, Callable, ClassVar, Collection, Iterator
+from typing import Any, Awaitable, Callable, ClassVar, Collection, Iterator
 
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
@@ -19,7 +19,6 @@ from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.core.route import RouteText, branches_after, parse_route, stage_after
 from palm.errors import ApplicationError
 from palm.runtime.user_code.declarations.signatures import default_name
-from palm.scenario.fault_names import as_action
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
@@ -342,14 +341,6 @@ class PalmMachine(RuleBasedStateMachine):
         rules.freeze(self._sim, self._name(index), seconds)
         self._thawed_at = max(self._thawed_at, self._sim.now + seconds)
         self._step()
-
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
-
-        def __getattr__(self, name: str) -> Any:
-            """Accept `state.kill` and `state.pause` in pasted steps. Real methods would hide those of a mixin."""
-            if hasattr(super(), "__getattr__"):
-                return super().__getattr__(name)
-            return self.__getattribute__(as_action(name))
 
     @rule(index=INDEX, link=LINKS)
     def cut(self, index: int, link: str) -> None:
