@@ -7,9 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from hypothesis import core
+from hypothesis import strategies as st
 from hypothesis.control import current_build_context
 from hypothesis.reporting import with_reporter as with_reporter
 from hypothesis.stateful import initialize, precondition, rule
+from hypothesis.strategies._internal.lazy import unwrap_strategies
 from hypothesis.vendor.pretty import pretty as pretty
 
 UUIDS_KEY = "hypothesis.strategies.uuids.generator"
@@ -44,6 +46,12 @@ def shared_keys() -> set[object]:
     data = current_build_context().data
     old_draws = getattr(data, "_hypothesis_shared_strategies", ())
     return set(getattr(data, "_shared_strategy_draws", old_draws)) - {_REGEX_KEY}
+
+
+def is_fixed_dictionary(strategy: st.SearchStrategy[Any]) -> bool:
+    """Whether the strategy comes straight from `st.fixed_dictionaries`, without a `map` or a `filter`."""
+    plain = st.fixed_dictionaries({"key": st.integers()})
+    return type(unwrap_strategies(strategy)) is type(unwrap_strategies(plain))
 
 
 def copy_seed(machine: type, factory: object) -> None:

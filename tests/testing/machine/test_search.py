@@ -195,6 +195,9 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
         (st.uuids().map(lambda one: f"request-{one.hex}"), False, ("value",)),
         (st.builds("{}/{}".format, st.sampled_from("ab"), st.uuids()), False, ()),
         (st.none() | st.uuids(), False, ()),
+        (st.none() | st.builds(uuid.uuid4), False, ()),
+        (st.lists(st.builds(uuid.uuid4)), False, ()),
+        (st.sampled_from([uuid.NAMESPACE_URL, uuid.NAMESPACE_DNS]), True, ()),
         (st.tuples(st.uuids(), st.integers()), False, ()),
         (st.tuples(st.shared(st.integers()), st.integers()).map(sum), False, ()),
     ],
@@ -203,21 +206,31 @@ def test_payloads_are_combined_only_if_their_strategy_keeps_no_state(value, is_f
     assert sample(st.fixed_dictionaries({"key": st.integers(), "value": value}))[1:] == (is_free, ids)
 
 
-def signed(payload):
-    return payload | {"signature": sha256(repr(payload).encode()).hexdigest()[:32]}
-
-
 @pytest.mark.parametrize(
-    ("other", "convert", "ids"),
-    [
-        (st.uuids(), dict, ("id", "other")),
-        (st.just(uuid.NAMESPACE_URL), dict, ("id",)),
-        (st.integers(), signed, ()),
-        (st.lists(st.uuids()), dict, ()),
-    ],
+    ("other", "ids"),
+    [(st.uuids(), ("id", "other")), (st.just(uuid.NAMESPACE_URL), ("id",)), (st.lists(st.uuids()), ())],
 )
-def test_ids_are_replaced_only_if_the_rest_of_the_payload_can_stay(other, convert, ids):
-    assert sample(st.fixed_dictionaries({"id": st.uuids(), "other": other}).map(convert)).ids == ids
+def test_ids_are_replaced_only_if_the_rest_of_the_payload_can_stay(other, ids):
+    assert sample(st.fixed_dictionaries({"id": st.uuids(), "other": other})).ids == ids
+
+
+DERIVATIONS = {
+    "shard": lambda id, salt: (id.int >> salt) % 2,
+    "canary": lambda id, salt: (id.int + salt) % 100 == 0,
+    "signature": lambda id, salt: sha256(f"{id}{salt}".encode()).hexdigest()[:32],
+    "key": lambda id, salt: uuid.uuid5(id, str(salt)),
+}
+
+
+@pytest.mark.parametrize("salt", [0, 31, 64, 127])  # `sample` runs Hypothesis, which cannot be nested in `given`
+@pytest.mark.parametrize("derivation", DERIVATIONS)
+def test_argument_that_is_derived_from_an_id_stays_with_it(derivation, salt):
+    derive = partial(DERIVATIONS[derivation], salt=salt)
+    samples = sample(st.fixed_dictionaries({"id": st.uuids()}).map(lambda one: one | {"other": derive(one["id"])}))
+    assert samples.payloads and not samples.is_free
+    for payload in samples.payloads.values():
+        replaced = samples.with_unused_ids(payload, {payload["id"]})
+        assert replaced == payload
 
 
 def test_ids_differ_between_functions_whatever_their_form():

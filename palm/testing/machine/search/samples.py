@@ -15,13 +15,12 @@ from hypothesis import HealthCheck, Phase, Verbosity, given, seed, settings
 from hypothesis import strategies as st
 
 from palm.testing.machine.history import arguments_of, key_of
-from palm.testing.machine.hypothesis_internals import UUIDS_KEY, shared_keys
+from palm.testing.machine.hypothesis_internals import UUIDS_KEY, is_fixed_dictionary, shared_keys
 
 EXAMPLES, PAYLOADS_PER_EXAMPLE = 20, 3
 MAX_CHARACTERS = 200_000
 """The total size of a function's samples. Comparing large payloads would take longer than simulating them."""
-_HYPHENATED_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_UUID = re.compile(_HYPHENATED_UUID.pattern + r"|(?<![0-9a-f])[0-9a-f]{32}(?![0-9a-f])", re.IGNORECASE)
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?<![0-9a-f])[0-9a-f]{32}(?![0-9a-f])", re.IGNORECASE)
 
 
 class Samples(NamedTuple):
@@ -55,14 +54,19 @@ class NoIdsLeft(Exception):
 
 def sample(strategy: st.SearchStrategy[Any]) -> Samples:
     try:
-        drawn, shared = _generate(strategy)
+        return _sample(strategy)
     except Exception:  # as for `st.runner`; the random examples report any real error
         return Samples({})
+
+
+def _sample(strategy: st.SearchStrategy[Any]) -> Samples:
+    drawn, shared = _generate(strategy)
     simplest = drawn[:PAYLOADS_PER_EXAMPLE]  # Hypothesis begins with its simplest example
     payloads = dict([drawn[0], *sorted(drawn, key=lambda item: (len(item[0]), item[0]))])
-    if not shared and len(dict(simplest)) == 1:
+    if not shared and len(dict(simplest)) == 1 and not _has_random_uuids(strategy, payloads):
         return Samples(payloads, is_free=True)
-    if shared <= {UUIDS_KEY}:
+    # Any other strategy may derive an argument from an id, as a shard or a signature is, which no sample rules out.
+    if shared <= {UUIDS_KEY} and is_fixed_dictionary(strategy):
         return Samples(payloads, ids=_ids_in([payload for _, payload in drawn]))
     return Samples(payloads)
 
@@ -71,18 +75,23 @@ def uuids_in(value: object) -> set[UUID]:
     return set(map(UUID, _UUID.findall(repr(value))))
 
 
+def _has_random_uuids(strategy: st.SearchStrategy[Any], payloads: dict[str, Any]) -> bool:
+    """Whether the same seed gives new UUIDs, as with `uuid4`. The simplest payload may have none."""
+    uuids = uuids_in(list(payloads))
+    return bool(uuids) and not uuids_in([key for key, _ in _generate(strategy)[0]]) <= uuids
+
+
 def _ids_in(payloads: Sequence[Any]) -> tuple[str, ...]:
     """Return the arguments that differ even in the simplest example, if any payload can take those of any other.
 
-    Each must be a UUID in a constant text. A signature, or a path such as `tenant/id`, depends on other arguments.
+    Each must be a UUID in a constant text. A path such as `tenant/id` has a part that must not be replaced.
     """
     if not all(type(payload) is dict for payload in payloads):
         return ()
     names = sorted({name for payload in payloads for name in payload}, key=repr)
     texts = {name: [repr(payload.get(name)) for payload in payloads] for name in names}
     ids = tuple(name for name in names if len(set(texts[name][:PAYLOADS_PER_EXAMPLE])) > 1)
-    pattern = _UUID if len(ids) == 1 else _HYPHENATED_UUID  # beside an id, 32 digits may be a checksum
-    are_independent = all(len({pattern.sub("", text, count=1) for text in texts[name]}) == 1 for name in ids)
+    are_independent = all(len({_UUID.sub("", text, count=1) for text in texts[name]}) == 1 for name in ids)
     has_optional_ids = any(uuids_in(others) and not uuids_in(simplest) for simplest, *others in texts.values())
     return ids if are_independent and not has_optional_ids else ()
 
