@@ -444,6 +444,21 @@ def test_tcp_user_timeout_limits_the_wait_for_an_acknowledgement(driver, link, b
     assert rival == [None, pytest.approx(8, abs=0.2)]
 
 
+def test_own_connection_may_have_the_journals_tcp_user_timeout():
+    def write():
+        with closing(psycopg.connect(DATABASE, tcp_user_timeout=15000)) as db:
+            time.sleep(2)
+            db.execute(INSERT)
+
+    with Simulation() as sim:
+        declare(sim, "postgres")
+        ended = start(sim, write)
+        sim.at(1, lambda: sim.cut("holder[0] <-> postgres", seconds=19))
+        sim.run(21)
+    assert isinstance(ended[0], psycopg.OperationalError)
+    assert ended[1] == pytest.approx(17, abs=0.2)
+
+
 def test_tcp_user_timeout_limits_connecting():
     async def connect():
         await psycopg.AsyncConnection.connect(DATABASE, tcp_user_timeout=2000)
@@ -457,7 +472,15 @@ def test_tcp_user_timeout_limits_connecting():
     assert ended[1] == pytest.approx(3, abs=0.2)
 
 
-@pytest.mark.parametrize(("query", "fails"), [("", False), ("?tcp_user_timeout=14000", True)])
+@pytest.mark.parametrize(
+    ("query", "fails"),
+    [
+        ("", False),
+        ("?keepalives_idle=30", False),
+        ("?keepalives_idle=30&keepalives_interval=10&keepalives_count=5", False),
+        ("?tcp_user_timeout=14000", True),
+    ],
+)
 def test_journal_waits_for_the_heal_unless_the_user_sets_tcp_user_timeout(query, fails):
     database = database_at(DATABASE + query)  # before the simulation, like a module's `Table`
 

@@ -20,13 +20,6 @@ from palm.sim.services.connection import Connection
 from palm.sim.services.service import LOOPBACK, Service
 from palm.sim.user_code.effects import current_process
 
-_TCP_OPTIONS = {
-    "keepalives_idle": "TCP_KEEPIDLE",
-    "keepalives_interval": "TCP_KEEPINTVL",
-    "keepalives_count": "TCP_KEEPCNT",
-    "tcp_user_timeout": "TCP_USER_TIMEOUT",
-}
-
 
 class Bridge:
     """Carries the bytes of one libpq connection. `select` and `poll` in user code can wait for it."""
@@ -163,10 +156,17 @@ def _user_timeout_ns(descriptor: int) -> int:
     if not hasattr(_socket, "TCP_USER_TIMEOUT"):
         return 0
     with closing(_socket.socket(fileno=os.dup(descriptor))) as probe:
-        settings = {
-            name: str(probe.getsockopt(_socket.IPPROTO_TCP, getattr(_socket, option)))
-            for name, option in _TCP_OPTIONS.items()
-        }
-    if settings == TCP_DEFAULTS:  # scenarios rely on a journal that waits for the heal in both worlds
-        return 0
-    return int(settings["tcp_user_timeout"]) * 1_000_000
+        timeout_ms = probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_USER_TIMEOUT)
+        # Scenarios rely on a journal that waits for the heal in both worlds. Its URL may override the keepalives.
+        if timeout_ms == int(TCP_DEFAULTS["tcp_user_timeout"]) and _has_keepalive_settings(probe):
+            return 0
+    return timeout_ms * 1_000_000
+
+
+def _has_keepalive_settings(probe: _socket.socket) -> bool:
+    options = _socket.TCP_KEEPIDLE, _socket.TCP_KEEPINTVL, _socket.TCP_KEEPCNT
+    with closing(_socket.socket()) as plain:
+        return any(
+            probe.getsockopt(_socket.IPPROTO_TCP, option) != plain.getsockopt(_socket.IPPROTO_TCP, option)
+            for option in options
+        )

@@ -31,7 +31,7 @@ _SESSION_PARAMETERS = (
     "connect_timeout",
     "tcp_user_timeout",
     "keepalives",  # libpq ignores `tcp_user_timeout` if this is 0
-    "keepalives_idle",  # these three tell the bridge that a connection has PALM's defaults
+    "keepalives_idle",  # these three tell the bridge that a connection may be PALM's own
     "keepalives_interval",
     "keepalives_count",
 )
