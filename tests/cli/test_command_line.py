@@ -87,6 +87,13 @@ def test_clients_and_child_processes_do_not_import_the_server_engine() -> None:
     assert "palm.core.server.node" not in imported.split()
 
 
+def test_code_that_workers_load_leaves_the_name_gzip_to_the_program() -> None:
+    """A module that is imported before the program hides the program's own file of that name."""
+    program = "import sys, palm.public, palm.direct.worker.queue; print(*sys.modules)"
+    imported = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert "palm.connectors.files.formats.parquet_format" in imported.split() and "gzip" not in imported.split()
+
+
 def test_version_flag_and_subcommand_print_the_package_version(capsys: pytest.CaptureFixture[str]) -> None:
     for argument in ("--version", "version"):
         with pytest.raises(SystemExit):

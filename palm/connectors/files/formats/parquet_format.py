@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 from itertools import chain, islice
 from typing import Any, BinaryIO, Iterator
 
@@ -11,6 +10,7 @@ from palm.connectors.files.formats.interfaces import Content, OpenRequest, Reade
 from palm.connectors.files.formats.line_batches import decode_typed_rows
 from palm.connectors.files.formats.parquet import ParquetRows, read_parquet
 from palm.connectors.files.storage.column_file import open_columns
+from palm.connectors.files.storage.locations import compression_codec
 from palm.connectors.files.storage.read_ahead import small_file_bytes
 from palm.payloads.column_types import ColumnType
 
@@ -29,7 +29,7 @@ def open_parquet(request: OpenRequest) -> Reader:
     if may_be_gzip and _is_gzip(file):
         if columns:  # it would send a request for each small read
             file = stack.enter_context(location.open_for_reading(name, decompress=False))
-        file = stack.enter_context(gzip.GzipFile(fileobj=file, mode="rb"))
+        file = stack.enter_context(compression_codec("gzip")(file, mode="rb"))
     parquet = ParquetRows(name, file, request.types, options.chunk, options.select)
     request.types.add_source(None if options.chunk else parquet.types)
     return parquet

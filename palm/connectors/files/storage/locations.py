@@ -403,7 +403,7 @@ class Location:
             elif compression and _overlooks_damage(compression):
                 file = stack.enter_context(io.BufferedReader(MemberReader(file, compression)))
             elif compression:
-                file = stack.enter_context(_codec(compression)(file, mode="rb"))
+                file = stack.enter_context(compression_codec(compression)(file, mode="rb"))
             yield file
 
     @contextmanager
@@ -544,10 +544,11 @@ def _compressing(file: BinaryIO, compress_as: str) -> Any:
     if compression is None:
         return nullcontext(file)
     options = {"filename": stem} if compression == "zip" else {}
-    return _codec(compression)(file, mode="wb", **options)
+    return compression_codec(compression)(file, mode="wb", **options)
 
 
-def _codec(compression: str) -> Any:
+def compression_codec(compression: str) -> Any:
+    """Return fsspec's function that wraps a file. For gzip, it uses the faster `isal` if that is installed."""
     from fsspec.compression import compr
 
     if compression not in compr:
@@ -557,7 +558,9 @@ def _codec(compression: str) -> Any:
 
 def _overlooks_damage(compression: str) -> bool:
     """Whether the library that fsspec has chosen for a compression may silently drop the rest of a damaged file."""
-    return compression in ("bz2", "xz") or compression == "zstd" and _codec(compression).__name__ == "zstandard_file"
+    if compression == "zstd":
+        return bool(compression_codec(compression).__name__ == "zstandard_file")
+    return compression in ("bz2", "xz")
 
 
 def _single_file_archive(file: BinaryIO, name: str) -> tuple[Any, str]:
