@@ -138,6 +138,8 @@ class _Walk:
         if kind is dict:
             return {name: self.visit(item, expected.member(name), name) for name, item in value.items()}
         if kind is list and expected.has_items_to_visit():
+            if set(map(type, value)) == {int}:  # such as thousands of token ids, which need no correction
+                return value
             return [self.visit(item, expected.member(index), field) for index, item in enumerate(value)]
         if kind is msgspec.Raw and expected.needs_integer and (whole := _whole_number(value)) is not None:
             self.has_corrected = True

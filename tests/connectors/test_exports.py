@@ -278,12 +278,14 @@ def test_only_the_positions_of_integers_are_corrected():
 class Embedded:
     counts: list[int]
     vector: list[float]
+    tokens: list[int]
 
 
 def test_cost_of_a_correction_does_not_grow_with_a_vector():
     codec, calls = json_codec_of(Embedded), []
     for length in 1, 1, 500:  # the first row also builds the schema
-        row = b'{"counts":[N],"vector":[V],"unused":[V]}'.replace(b"V", b",".join([b"1.0"] * length))
+        row = b'{"counts":[N],"vector":[V],"unused":[V],"tokens":[T]}'.replace(b"V", b",".join([b"1.0"] * length))
+        row = row.replace(b"T", b",".join([b"7"] * length))
         with cProfile.Profile() as profile:
             assert review_row(row.replace(b"N", b"2.0"), codec).corrected == row.replace(b"N", b"2")
         calls.append(sum(entry.callcount for entry in profile.getstats()))
