@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import pickle
 import re
@@ -197,6 +198,8 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
         (st.none() | st.uuids(), False, ()),
         (st.none() | st.builds(uuid.uuid4), False, ()),
         (st.lists(st.builds(uuid.uuid4)), False, ()),
+        (st.lists(st.builds(lambda: uuid.uuid4().hex[:12])), False, ()),
+        (st.none() | st.builds(partial(next, itertools.count())), False, ()),
         (st.sampled_from([uuid.NAMESPACE_URL, uuid.NAMESPACE_DNS]), True, ()),
         (st.tuples(st.uuids(), st.integers()), False, ()),
         (st.tuples(st.shared(st.integers()), st.integers()).map(sum), False, ()),
@@ -369,6 +372,15 @@ def test_large_sweep_replaces_half_of_the_default_examples(monkeypatch, min_faul
     monkeypatch.setattr(driver, "MIN_FAULTS", min_faults)
     machine = machine_with(repeats={"write"}, palm_sweep=palm_sweep, faults=["delay"])
     assert f" in {examples} examples" in search(machine, max_examples=max_examples, stateful_step_count=1)
+
+
+def test_sweep_replaces_no_examples_if_it_cannot_mix_their_payloads(monkeypatch):
+    monkeypatch.setattr(driver, "DEFAULT_EXAMPLES", 6)
+    monkeypatch.setattr(driver, "MIN_FAULTS", 1)
+    calls = {"write": st.fixed_dictionaries({"value": st.shared(st.integers(0, 9))}), "read": st.just({})}
+    machine = machine_with(calls=calls, repeats={"write"}, faults=["kill"])
+    summary = search(machine, max_examples=6, stateful_step_count=1)
+    assert " in 6 examples" in summary and re.search(r"tried [1-9]", summary)
 
 
 @pytest.mark.parametrize(

@@ -143,8 +143,9 @@ class Search:
     def _run_reserve(self) -> Failure | None:
         if self._sweep is None or not self._reserve:
             return None
+        is_thorough = self._sweep.planned >= MIN_FAULTS and all(one.can_mix for one in self._samples.values())
         # A warning fails some projects' tests, so it must not be due to the missing examples.
-        if self._sweep.planned >= MIN_FAULTS and not any(self._tally.weaknesses()):
+        if is_thorough and not any(self._tally.weaknesses()):
             return None
         for steps in self._reserve:
             outcome = replay(self._machine, steps)

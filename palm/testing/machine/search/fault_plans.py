@@ -51,7 +51,7 @@ class FaultPlanner:
         self._samples = samples
         self._kinds = machine._palm_step_fault_kinds()
         self._create_call = partial(Definition(machine).unchecked_call, 0)
-        self._free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.is_free or one.ids}
+        self._free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.can_mix}
 
     def learn(self, payloads: Sequence[tuple[str, Any]]) -> None:
         for function, payload in payloads:

@@ -36,6 +36,11 @@ class Samples(NamedTuple):
     is_free: bool = False
     ids: tuple[str, ...] = ()
 
+    @property
+    def can_mix(self) -> bool:
+        """Whether a payload can be used in another example, if need be with new ids."""
+        return self.is_free or bool(self.ids)
+
     def with_unused_ids(self, payload: Any, used: set[UUID]) -> Any:
         """Return the payload, with the ids of a sample if its own are in `used`. Raises `NoIdsLeft`."""
         if not self.ids or not all(arguments_of(payload).get(name) for name in self.ids):
@@ -63,7 +68,7 @@ def _sample(strategy: st.SearchStrategy[Any]) -> Samples:
     drawn, shared = _generate(strategy)
     simplest = drawn[:PAYLOADS_PER_EXAMPLE]  # Hypothesis begins with its simplest example
     payloads = dict([drawn[0], *sorted(drawn, key=lambda item: (len(item[0]), item[0]))])
-    if not shared and len(dict(simplest)) == 1 and not _has_random_uuids(strategy, payloads):
+    if not shared and len(dict(simplest)) == 1 and _is_repeatable(strategy, payloads):
         return Samples(payloads, is_free=True)
     # Any other strategy may derive an argument from an id, as a shard or a signature is, which no sample rules out.
     if shared <= {UUIDS_KEY} and is_fixed_dictionary(strategy):
@@ -75,10 +80,10 @@ def uuids_in(value: object) -> set[UUID]:
     return set(map(UUID, _UUID.findall(repr(value))))
 
 
-def _has_random_uuids(strategy: st.SearchStrategy[Any], payloads: dict[str, Any]) -> bool:
-    """Whether the same seed gives new UUIDs, as with `uuid4`. The simplest payload may have none."""
-    uuids = uuids_in(list(payloads))
-    return bool(uuids) and not uuids_in([key for key, _ in _generate(strategy)[0]]) <= uuids
+def _is_repeatable(strategy: st.SearchStrategy[Any], payloads: dict[str, Any]) -> bool:
+    """Whether the same seed gives the same payloads, unlike with `uuid4` or a counter, which the simplest may lack."""
+    drawn, _ = _generate(strategy)
+    return all(key in payloads for key, _ in drawn)
 
 
 def _ids_in(payloads: Sequence[Any]) -> tuple[str, ...]:
