@@ -8,6 +8,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from palm.core.control import LiveResults
 from palm.core.event import BatchReceived, ControlReceived
 from palm.core.message import Hello
 from palm.core.peers.address import is_key, without_key
@@ -20,6 +21,7 @@ from palm.wire import client_record, etcd, fold, gateway, record, recording, sec
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack
+from palm.wire.live import encode_live
 from tests.core.nodes import CLIENT, peer_of
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
@@ -42,7 +44,10 @@ def wire_message(data: bytes) -> None:
         list(codec.encode(contents))
     else:
         node.handle(ControlReceived(CLIENT, contents), 1)
-        encode_control(contents)
+        if isinstance(contents, LiveResults):
+            encode_live(contents)
+        else:
+            encode_control(contents)
 
 
 def envelope(data: bytes) -> None:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from palm.core.control import LiveResults
 from palm.core.message import (
     Batch,
     Control,
@@ -22,6 +23,7 @@ from palm.wire.codec import MAX_RECEIVED_ITEMS, MAX_TIME_US, Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import MAX_BODY_BYTES, VERSION, Body, pack, unpack
 from palm.wire.header import is_peer
+from palm.wire.live import encode_live
 from tests.support.examples import ALL, scaled
 from tests.wire.shapes import CONTROLS, WIRE_STATUSES, batches
 
@@ -43,7 +45,9 @@ def check(contents: list[Batch] | Control | None) -> None:
     """Check the invariants of decoded batches, and that they can be forwarded unchanged."""
     if not isinstance(contents, list):
         assert contents is None or isinstance(contents, Control)
-        if contents is not None:
+        if isinstance(contents, LiveResults):
+            assert read(encode_live(contents)) == contents
+        elif contents is not None:
             encode_control(contents)
         return
     for batch in contents:
