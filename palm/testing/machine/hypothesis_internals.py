@@ -51,7 +51,8 @@ def shared_keys() -> set[object]:
 def is_fixed_dictionary(strategy: st.SearchStrategy[Any]) -> bool:
     """Whether the strategy comes straight from `st.fixed_dictionaries`, without a `map` or a `filter`."""
     plain = st.fixed_dictionaries({"key": st.integers()})
-    return type(unwrap_strategies(strategy)) is type(unwrap_strategies(plain))
+    unwrap: Callable[[object], object] = unwrap_strategies
+    return type(unwrap(strategy)) is type(unwrap(plain))
 
 
 def copy_seed(machine: type, factory: object) -> None:

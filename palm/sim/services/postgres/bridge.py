@@ -164,7 +164,7 @@ def _user_timeout_ns(descriptor: int) -> int:
 
 
 def _has_keepalive_settings(probe: _socket.socket) -> bool:
-    options = _socket.TCP_KEEPIDLE, _socket.TCP_KEEPINTVL, _socket.TCP_KEEPCNT
+    options = [getattr(_socket, name) for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT")]  # Linux's names
     with closing(_socket.socket()) as plain:
         return any(
             probe.getsockopt(_socket.IPPROTO_TCP, option) != plain.getsockopt(_socket.IPPROTO_TCP, option)
