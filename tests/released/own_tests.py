@@ -81,6 +81,7 @@ def regressions_since(release: str, options: list[str]) -> list[str]:
     options = [*options, *(f"--deselect={test}" for test in KNOWS_INTERNALS.get(release, ()))]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
+        folder.chmod(0o755)  # like an installation; in a private folder, root would load all of PALM at once
         extract(release, folder)
         configure_django_project(folder)
         allow_new_metrics(folder)
