@@ -5,20 +5,25 @@ from __future__ import annotations
 import itertools
 import os
 import pickle
+import random
 import re
+import secrets
 import uuid
 from collections import Counter
 from contextlib import nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+import numpy
 import pytest
 from hypothesis import Phase, assume, event, given, note, seed, settings, target
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
 from hypothesis.stateful import rule
 
+import palm
 from palm.testing import ModelMachine, notes, result_of
 from palm.testing.machine.earlier_results import Result
 from palm.testing.machine.search import driver, progress
@@ -28,7 +33,7 @@ from palm.testing.machine.search.saved_steps import SavedSteps
 from palm.testing.machine.search.steps import as_code, replay
 from palm.testing.machine.search.sweep import Sweep
 from palm.testing.recorder import Recording
-from tests.support.examples import thinned
+from tests.support.examples import sampled, thinned
 from tests.testing.machine import model_servers as servers
 from tests.testing.machine.test_model_machine import machine_with, write
 
@@ -186,11 +191,61 @@ def test_sweep_keeps_unique_arguments_unique_and_shared_ones_equal(tenant):
     assert re.search(r"tried [1-9]", summary)
 
 
+@dataclass
+class Ticket:
+    token: str = field(default_factory=partial(secrets.token_hex, 6), repr=False)
+
+
+TICKETS = {
+    "secret": st.builds(lambda: {"token": secrets.token_hex(6)}),
+    "random": st.builds(lambda: {"token": str(random.getrandbits(64))}),
+    "uuid": st.uuids().map(lambda one: {"token": str(one)}),
+    "not in repr": st.builds(Ticket),
+}
+PAYLOAD_SHAPES = {
+    "required": lambda ticket: st.fixed_dictionaries({"ticket": ticket}),
+    "mapped": lambda ticket: ticket.map(lambda one: {"ticket": one}),
+    "optional": lambda ticket: st.fixed_dictionaries({"ticket": st.none() | ticket}),
+    "beside an id": lambda ticket: st.fixed_dictionaries({"id": st.uuids().map(str), "ticket": st.none() | ticket}),
+}
+
+
+@pytest.mark.filterwarnings("ignore:Do not use the `random` module")
+@pytest.mark.parametrize(
+    ("kind", "shape"), sampled(itertools.product(TICKETS, PAYLOAD_SHAPES), in_ci=[("secret", "beside an id")])
+)
+def test_sweep_of_one_instance_never_repeats_a_unique_value(kind, shape):
+    class Gate(servers.Requests):
+        @palm.rpc
+        def enter(self, ticket: Ticket | None, id: str = "") -> None:
+            self.store.put("entered", b"")
+
+    class Entries:
+        def enter(self, ticket, id=""):
+            pass
+
+    def judge(self, sent, results):
+        tickets = [call.payload["ticket"] for call in self.palm_history if call.payload["ticket"]]
+        assert all(one != other for one, other in itertools.combinations(tickets, 2))
+
+    strategy = PAYLOAD_SHAPES[shape](TICKETS[kind])
+    machine = machine_with(server=Gate, model=Entries, calls={"enter": strategy}, instances=1, judge=judge)
+    drawn = []
+    seed(0)(settings(max_examples=5)(given(st.tuples(*[strategy] * 20))(lambda many: drawn.append(many))))()
+    first, last, *_ = max(([one for one in many if one["ticket"]] for many in drawn), key=len)
+    assert sweep_after(machine, [], {"enter": first}).run() is None
+    sweep = sweep_after(machine, [("enter", first)], {"enter": last})
+    assert sweep.run() is None and sweep.tried > 0
+
+
 @pytest.mark.parametrize(
     ("value", "is_free", "ids"),
     [
         (st.lists(st.text()), True, ()),
         (st.from_regex("(a|b)+", fullmatch=True), True, ()),
+        (st.builds(float, st.just("nan")), True, ()),
+        (st.lists(st.integers(), min_size=2).map(numpy.array), True, ()),
+        (st.builds(Ticket), False, ()),
         (st.uuids().map(str), False, ("value",)),
         (st.builds(uuid.uuid4), False, ("value",)),
         (st.uuids().map(lambda one: f"request-{one.hex}"), False, ("value",)),

@@ -6,8 +6,10 @@ model may rely on `st.uuids` never to repeat an id within an example, or on `st.
 
 from __future__ import annotations
 
+import pickle
+import random
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -68,11 +70,14 @@ def _sample(strategy: st.SearchStrategy[Any]) -> Samples:
     drawn, shared = _generate(strategy)
     simplest = drawn[:PAYLOADS_PER_EXAMPLE]  # Hypothesis begins with its simplest example
     payloads = dict([drawn[0], *sorted(drawn, key=lambda item: (len(item[0]), item[0]))])
-    if not shared and len(dict(simplest)) == 1 and _is_repeatable(strategy, payloads):
+    values = [payload for _, payload in drawn]
+    if not shared and len(dict(simplest)) == 1 and _is_repeatable(strategy, values):
         return Samples(payloads, is_free=True)
     # Any other strategy may derive an argument from an id, as a shard or a signature is, which no sample rules out.
     if shared <= {UUIDS_KEY} and is_fixed_dictionary(strategy):
-        return Samples(payloads, ids=_ids_in([payload for _, payload in drawn]))
+        ids = _ids_in(values)
+        if ids and _is_repeatable(strategy, values, ids):
+            return Samples(payloads, ids=ids)
     return Samples(payloads)
 
 
@@ -80,10 +85,28 @@ def uuids_in(value: object) -> set[UUID]:
     return set(map(UUID, _UUID.findall(repr(value))))
 
 
-def _is_repeatable(strategy: st.SearchStrategy[Any], payloads: dict[str, Any]) -> bool:
-    """Whether the same seed gives the same payloads, unlike with `uuid4` or a counter, which the simplest may lack."""
+def _is_repeatable(strategy: st.SearchStrategy[Any], payloads: Sequence[Any], ids: Collection[str] = ()) -> bool:
+    """Whether the same seed gives the same payloads, apart from `ids`.
+
+    It does not with `uuid4` or a counter, which the simplest payloads may lack.
+    """
+
+    def without_ids(payload: Any) -> Any:
+        return {name: value for name, value in payload.items() if name not in ids} if ids else payload
+
     drawn, _ = _generate(strategy)
-    return all(key in payloads for key, _ in drawn)
+    pairs = zip(payloads, (payload for _, payload in drawn), strict=False)
+    return not any(_are_different(without_ids(first), without_ids(second)) for first, second in pairs)
+
+
+def _are_different(payload: object, other: object) -> bool:
+    if key_of(payload) != key_of(other):
+        return True
+    # A `repr` can hide a token. But `!=` means nothing for a value that differs even from its copy, as NaN does.
+    try:
+        return bool(payload != other and payload == pickle.loads(pickle.dumps(payload)))
+    except Exception:  # as for an array, or a local class
+        return False
 
 
 def _ids_in(payloads: Sequence[Any]) -> tuple[str, ...]:
@@ -102,8 +125,8 @@ def _ids_in(payloads: Sequence[Any]) -> tuple[str, ...]:
 
 
 def _generate(strategy: st.SearchStrategy[Any]) -> tuple[list[tuple[str, Any]], set[object]]:
-    """Return payloads with their keys, and the keys of the `shared` strategies that they have used."""
-    drawn, shared = list[tuple[str, Any]](), set[object]()
+    """Return payloads with their keys, and the state that they share: keys of `st.shared`, or the module `random`."""
+    drawn, shared, random_states = list[tuple[str, Any]](), set[object](), set[object]()
 
     @seed(0)
     @settings(
@@ -117,8 +140,11 @@ def _generate(strategy: st.SearchStrategy[Any]) -> tuple[list[tuple[str, Any]], 
     @given(st.tuples(*[strategy] * PAYLOADS_PER_EXAMPLE))
     def collect(example: tuple[Any, ...]) -> None:
         shared.update(shared_keys())
+        random_states.add(random.getstate())
         if sum(len(key) for key, _ in drawn) < MAX_CHARACTERS:
             drawn.extend((key_of(payload), payload) for payload in example)
 
     collect()
+    if len(random_states) > 1:  # Hypothesis seeds it alike for each example, so its values only look repeatable
+        shared.add(random)
     return drawn, shared
