@@ -12,7 +12,7 @@ import uuid
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -233,9 +233,15 @@ def test_sweep_of_one_instance_never_repeats_a_unique_value(kind, shape):
     drawn = []
     seed(0)(settings(max_examples=5)(given(st.tuples(*[strategy] * 20))(lambda many: drawn.append(many))))()
     first, last, *_ = max(([one for one in many if one["ticket"]] for many in drawn), key=len)
-    assert sweep_after(machine, [], {"enter": first}).run() is None
-    sweep = sweep_after(machine, [("enter", first)], {"enter": last})
-    assert sweep.run() is None and sweep.tried > 0
+    for earlier in [], [("enter", first)]:
+        sweep = sweep_after(machine, earlier, {"enter": last})
+        assert sweep.run() is None and sweep.tried > 0
+
+
+@pytest.mark.filterwarnings("ignore:Do not use the `random` module")
+def test_import_that_uses_random_leaves_payloads_free():
+    import_once = cache(random.random)
+    assert sample(st.integers().map(lambda number: number and import_once() and number)).is_free
 
 
 @pytest.mark.parametrize(

@@ -68,6 +68,8 @@ def sample(strategy: st.SearchStrategy[Any]) -> Samples:
 
 def _sample(strategy: st.SearchStrategy[Any]) -> Samples:
     drawn, shared = _generate(strategy)
+    if random in shared:  # perhaps only because the strategy has imported a library for the first time
+        drawn, shared = _generate(strategy)
     simplest = drawn[:PAYLOADS_PER_EXAMPLE]  # Hypothesis begins with its simplest example
     payloads = dict([drawn[0], *sorted(drawn, key=lambda item: (len(item[0]), item[0]))])
     values = [payload for _, payload in drawn]
