@@ -174,8 +174,8 @@ def check(case: Case) -> Story:
     story = play(case)
     assert any(run[: len(story.received)] == story.received for run in story.runs), "results of two runs are mixed"
     if story.ended_at == inf:
-        # Limit in docs/clients.md: "Results are held back until the function ends if one is larger than 1 MiB,
-        # if the connection broke, or if the server is a `ScatterGatherServer`."
+        # Limit in docs/clients.md: "Once a result exceeds 1 MiB or the connection breaks, the remaining results are
+        # held back until the function ends."
         assert case.first_words is None and case.fault in ("pause", "cut") and story.differed_at is None, "it hangs"
     elif story.error is None:
         assert len(story.received) == ENOUGH or story.received in story.runs, "the stream has ended early"
