@@ -27,7 +27,7 @@ from tests.support.cluster import Cluster, Running, cluster, palm, wait_gone, wa
 from tests.support.forking_cluster import children_of, forking_cluster
 
 SERVER = """
-import asyncio, os, signal, time, palm
+import asyncio, os, signal, threading, time, palm
 
 class App(palm.RegisteredServer):
     def __init__(self):
@@ -53,6 +53,11 @@ class App(palm.RegisteredServer):
     def leak(self, message):
         self.leaked.append(b"x" * (200 << 20))
         return b""
+
+    def _leak_when_told(self):
+        while not os.path.exists(f"{{__file__}}.{{os.getpid()}}"):
+            time.sleep(0.02)
+        self.leak(b"")
 """
 
 
@@ -306,12 +311,12 @@ def test_workers_are_recycled_one_at_a_time_at_their_memory_limit(
     made: Cluster, client: Client, tmp_path: Path
 ) -> None:
     """Both exceed the limit at once, and there are never more than three processes."""
-    file = write_server(tmp_path, "one", init="signal.signal(signal.SIGUSR1, lambda *_: self.leak(b''))")
+    file = write_server(tmp_path, "one", init="threading.Thread(target=self._leak_when_told, daemon=True).start()")
     running = made.start("run", file, "--name", "leaky", "--workers", "2", "--max-memory", "200M")
     running.wait_for("serves at", times=2)
     first, counts = pids(client, "leaky"), set[int]()
     for pid in first:
-        os.kill(pid, signal.SIGUSR1)
+        Path(f"{file}.{pid}").touch()
 
     def are_replaced() -> bool:
         counts.add(len(children_of(running.pid)))
