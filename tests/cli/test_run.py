@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -394,19 +393,13 @@ def test_supervisor_forwards_signals_to_its_only_worker(tmp_path: Path) -> None:
         "    def __init__(self): signal.signal(signal.SIGUSR1, note)\n"
         "    def f(self, message): return message\n"
     )
-    with forking_cluster() as real_cluster, Client(real_cluster.endpoint) as client:
-        supervisor = real_cluster.start("run", str(path), "--name", "noting", "--workers", "1")
+    with forking_cluster() as real_cluster:
+        supervisor = real_cluster.start("run", str(path), "--workers", "1")
         supervisor.wait_for("serves at")
         [worker] = children_of(supervisor.pid)
-
-        def was_handled(number):
-            # A starting thread can take the signal, and Python then waits for the main thread to wake.
-            client.call("noting.f", b"")
-            return f"signal {number} in {worker.pid}" in supervisor.output
-
         for number in signal.SIGUSR1, signal.SIGHUP:
             os.kill(supervisor.pid, number)
-            wait_until(partial(was_handled, number), 30, lambda: supervisor.output)
+            supervisor.wait_for(f"signal {number} in {worker.pid}")
         assert supervisor.process.poll() is None
 
 
