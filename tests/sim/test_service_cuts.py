@@ -478,6 +478,7 @@ def test_tcp_user_timeout_limits_connecting():
         ("", False),
         ("?keepalives_idle=30", False),
         ("?keepalives_idle=30&keepalives_interval=10&keepalives_count=5", False),
+        ("?keepalives_idle=7200&keepalives_interval=75&keepalives_count=9&tcp_user_timeout=0", False),
         ("?tcp_user_timeout=14000", True),
     ],
 )
