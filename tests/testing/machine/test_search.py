@@ -233,9 +233,44 @@ def test_sweep_of_one_instance_never_repeats_a_unique_value(kind, shape):
     drawn = []
     seed(0)(settings(max_examples=5)(given(st.tuples(*[strategy] * 20))(lambda many: drawn.append(many))))()
     first, last, *_ = max(([one for one in many if one["ticket"]] for many in drawn), key=len)
-    for earlier in [], [("enter", first)]:
-        sweep = sweep_after(machine, earlier, {"enter": last})
-        assert sweep.run() is None and sweep.tried > 0
+    assert sweep_after(machine, [], {"enter": first}).run() is None
+    sweep = sweep_after(machine, [("enter", first)], {"enter": last})
+    assert sweep.run() is None and sweep.tried > 0
+
+
+TENANTS = {
+    "free": st.sampled_from("abc"),
+    "shared": st.shared(st.sampled_from("abc")),
+    "unique": st.uuids().map(str),
+}
+
+
+@pytest.mark.parametrize("instances", [1, 2])
+@pytest.mark.parametrize("tenant", TENANTS)
+def test_every_run_of_the_sweep_ends_with_a_call_of_each_function(tenant, instances):
+    class Tenants(servers.Requests):
+        @palm.rpc(at_most_once=True)  # so that a killed call has no result, unlike a final one
+        def join(self, tenant: str) -> None:
+            self.store.put(tenant, b"joined")
+
+        @palm.rpc(at_most_once=True)
+        def leave(self, tenant: str) -> None:
+            self.store.put(tenant, b"left")
+
+    class Model:
+        def join(self, tenant):
+            pass
+
+        def leave(self, tenant):
+            pass
+
+    def judge(self, sent, results):
+        final = Counter(call.function for call in self.palm_history[-2 * instances :] if call.has_result)
+        assert final == {"join": instances, "leave": instances}
+
+    calls = dict.fromkeys(["join", "leave"], st.fixed_dictionaries({"tenant": TENANTS[tenant]}))
+    machine = machine_with(server=Tenants, model=Model, calls=calls, instances=instances, judge=judge)
+    assert re.search(r"tried [1-9]", search(machine, max_examples=8))
 
 
 @pytest.mark.filterwarnings("ignore:Do not use the `random` module")

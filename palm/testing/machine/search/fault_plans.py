@@ -59,8 +59,13 @@ class FaultPlanner:
             if known is not None and len(known) < MAX_PAYLOADS and sum(map(len, known)) < MAX_CHARACTERS:
                 known.setdefault(key_of(payload), payload)
 
-    def can_combine(self, calls: Sequence[Call]) -> bool:
-        """Whether the calls repeat only free payloads. The final calls repeat all, to reach every instance."""
+    def can_follow(self, route: Route) -> bool:
+        """Whether a route repeats only free payloads. The final calls may repeat any to reach several instances."""
+        calls = [*route.calls, *route.refused]
+        # A route that includes a function's final call needs another payload to end with.
+        ended = {call.function.name for call in calls if call.is_closing}
+        if self._machine.instances == 1 and not all(self._payloads(name, route) for name in ended):
+            return False
         keys = [
             (call.function.name, key_of(call.payload))
             for call in calls
@@ -123,10 +128,10 @@ class FaultPlanner:
     ) -> tuple[list[tuple[int, PlannedCall]], list[PlannedCall]]:
         """Return the ranked calls that another client makes during the last call, and those that follow it."""
         rivals, successors = list[tuple[int, PlannedCall]](), list[PlannedCall]()
-        for name in self._machine.calls:
+        for name, closing in related.closing.items():
             payloads = self._payloads(name, route)
             if name not in self._free_payloads:
-                payloads = [payload for payload in payloads if not is_same_draw(payload, related.closing[name])]
+                payloads = [payload for payload in payloads if not is_same_draw(payload, closing)]
             if not payloads and "delay" in self._kinds:
                 self.without_rival.add(name)
             for payload, conflicts in related.rivals(name, payloads):
@@ -144,12 +149,9 @@ class FaultPlanner:
         return retries + [(WRITE_AFTER_KILL, call) for call in successors if repr(call) != repr(retry)]
 
     def _related_calls(self, route: Route) -> RelatedCalls:
-        payloads = {}
-        for name in self._machine.calls:
-            if unused := self._payloads(name, route):
-                payloads[name] = unused
-            elif self._machine.instances > 1:  # only then do the final calls of a random example repeat a payload too
-                payloads[name] = [dict(route.payloads)[name]]
+        # Each function has a final call, if need be with the payload of the example's own final call.
+        final = dict(reversed(route.payloads))
+        payloads = {name: self._payloads(name, route) or [final[name]] for name in self._machine.calls}
         ids = {name: samples.ids for name, samples in self._samples.items()}
         return RelatedCalls(route.calls, route.model, payloads, ids, self._create_call)
 

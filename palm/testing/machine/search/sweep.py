@@ -142,7 +142,7 @@ class Sweep:
 
     def _offer(self, goal: Path | _Limit, route: Route) -> None:
         is_wanted = goal not in self._done and route.is_better_than(self._routes.get(goal))
-        if is_wanted and self._planner.can_combine([*route.calls, *route.refused]):
+        if is_wanted and self._planner.can_follow(route):
             self._routes[goal] = route
 
     def _probe_next_goal(self) -> Failure | None:
