@@ -273,6 +273,33 @@ def test_every_run_of_the_sweep_ends_with_a_call_of_each_function(tenant, instan
     assert re.search(r"tried [1-9]", search(machine, max_examples=8))
 
 
+@pytest.mark.parametrize("instances", [2, 3])
+def test_sweep_does_not_race_a_unique_payload_that_the_final_calls_need(instances):
+    class Tickets(servers.Requests):
+        @palm.rpc
+        def enter(self, ticket: str) -> int:
+            while True:
+                old = self.store.get("tokens")
+                tokens = (old or b"").decode().split()
+                if ticket in tokens:
+                    return tokens.index(ticket) + 1
+                self.store.compare_and_set("tokens", old, " ".join([*tokens, ticket]).encode())
+
+    class LastTicket:
+        """Only the final calls repeat a ticket, so it is enough to remember the last one."""
+
+        last, count = None, 0
+
+        def enter(self, ticket):
+            self.count += ticket != self.last
+            self.last = ticket
+            return self.count
+
+    calls = {"enter": st.uuids().map(lambda one: {"ticket": str(one)})}
+    machine = machine_with(server=Tickets, model=LastTicket, calls=calls, instances=instances)
+    assert re.search(r"tried [1-9]", search(machine, max_examples=8))
+
+
 @pytest.mark.filterwarnings("ignore:Do not use the `random` module")
 def test_import_that_uses_random_leaves_payloads_free():
     import_once = cache(random.random)

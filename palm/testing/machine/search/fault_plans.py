@@ -62,9 +62,10 @@ class FaultPlanner:
     def can_follow(self, route: Route) -> bool:
         """Whether a route repeats only free payloads. The final calls may repeat any to reach several instances."""
         calls = [*route.calls, *route.refused]
-        # A route that includes a function's final call needs another payload to end with.
-        ended = {call.function.name for call in calls if call.is_closing}
-        if self._machine.instances == 1 and not all(self._payloads(name, route) for name in ended):
+        # A final call that becomes part of the route needs another payload to end with. With several instances, the
+        # final calls repeat theirs anyway, but only in a row, and a refused call is made before the one that it races.
+        cannot_repeat = calls if self._machine.instances == 1 else route.refused
+        if not all(self._payloads(call.function.name, route) for call in cannot_repeat if call.is_closing):
             return False
         keys = [
             (call.function.name, key_of(call.payload))
