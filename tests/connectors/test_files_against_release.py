@@ -34,6 +34,7 @@ pytestmark = [
     pytest.mark.parametrize(
         "release",
         [
+            "7a91420c",
             "5bec54d8",
             "17c15eb6",
             "95bdca75",

@@ -269,7 +269,7 @@ def test_worker_drains_promptly_if_its_client_and_the_registry_are_gone(sim, ser
 # -- real processes ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("release", RELEASES[-1:])
+@pytest.mark.parametrize("release", ["5bec54d8"])  # 0.14.0, the last without shipped jobs
 def test_command_line_uses_only_the_workers_that_take_shipped_jobs(released, tmp_path):  # noqa: F811  # the fixture
     write_orders(tmp_path / "in.csv", 500, lambda id: servers.RAISES if id == 4 else 1)
     script = tmp_path / "shop.py"

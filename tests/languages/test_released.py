@@ -35,6 +35,7 @@ RELEASES = {
     "0.12.0": "95bdca75",
     "0.13.0": "17c15eb6",
     "0.14.0": "5bec54d8",
+    "0.15.0": "7a91420c",
 }
 OLDEST = pytest.mark.parametrize("released", ["0.2.0"], indirect=True, scope="module")
 NEWEST = pytest.mark.parametrize("released", ["0.4.0"], indirect=True, scope="module")
@@ -146,9 +147,7 @@ def test_released_instance_refuses_the_options_that_it_would_ignore(
         assert running.wait() != 0 and "newer than release 0.4.0" in running.output
 
 
-@pytest.mark.parametrize(
-    "release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.14.0"]
-)
+@pytest.mark.parametrize("release", list(RELEASES)[list(RELEASES).index("0.4.0") :])
 def test_public_records_keep_their_components(release: str) -> None:
     """A record pattern lists all components, so it does not compile once another has been added."""
     print_files = [require("git"), "-C", JAVA / "src/main", "grep", "-h", ""]

@@ -1,4 +1,4 @@
-"""The accepted differences between the working tree and releases 0.4.0 to 0.14.0. Any other difference fails a test.
+"""The accepted differences between the working tree and releases 0.4.0 to 0.15.0. Any other difference fails a test.
 
 Each entry names the wrong result that it corrects. If the releases disagree, PALM keeps the behaviour that loses
 no work silently. A test that a release passed may be rewritten only if an entry lists it.

@@ -1,4 +1,4 @@
-"""HTTP clients get the same statuses and effects from real processes as on releases 0.4.0 to 0.14.0."""
+"""HTTP clients get the same statuses and effects from real processes as on releases 0.4.0 to 0.15.0."""
 
 from __future__ import annotations
 

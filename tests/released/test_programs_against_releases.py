@@ -1,6 +1,6 @@
 """Generated programs have the same effects, results, errors, dead letters and HTTP statuses as on 0.4.0 and 0.5.0.
 
-The cancellations that 0.6.0 to 0.14.0 handled stay as they were, and a worker is free soon after its caller's timeout.
+The cancellations that 0.6.0 to 0.15.0 handled stay as they were, and a worker is free soon after its caller's timeout.
 The exceptions are those of `tests.released.accepted`. `tests/released/programs.py` runs the programs, and the message
 of a failure includes its input. `PALM_ALL_EXAMPLES=yes` makes it a long run.
 """
@@ -24,7 +24,18 @@ from tests.support.examples import ALL, thinned
 from tests.support.rare_states import reach
 
 OLDER, NEWER = "b3be1ae2", "c0e285a0"
-RECENT = ["22b156fa", "24c9d519", "2e9dc402", "d30bc01d", "4063a9e8", "05a6e51a", "95bdca75", "17c15eb6", "5bec54d8"]
+RECENT = [
+    "22b156fa",
+    "24c9d519",
+    "2e9dc402",
+    "d30bc01d",
+    "4063a9e8",
+    "05a6e51a",
+    "95bdca75",
+    "17c15eb6",
+    "5bec54d8",
+    "7a91420c",
+]
 SEEDS = range(20 if ALL else 1)
 CALL_PROGRAMS, TIMED_PROGRAMS, JOB_PROGRAMS = (100, 20, 40) if ALL else (2, 1, 12)
 

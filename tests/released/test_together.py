@@ -35,8 +35,9 @@ RELEASES = [
     "95bdca75",
     "17c15eb6",
     "5bec54d8",
+    "7a91420c",
 ]
-"""The commits of all releases, from 0.1.0 to 0.14.0."""
+"""The commits of all releases, from 0.1.0 to 0.15.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]

@@ -265,7 +265,9 @@ def test_crash_at_import_is_not_the_crash_of_the_task():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["334e9b3d", "b3be1ae2", "c0e285a0", "95bdca75", "17c15eb6", "5bec54d8"])
+@pytest.mark.parametrize(
+    "release", ["334e9b3d", "b3be1ae2", "c0e285a0", "95bdca75", "17c15eb6", "5bec54d8", "7a91420c"]
+)
 def test_journal_of_an_earlier_release_is_not_upgraded(production, released, tmp_path, monkeypatch):
     monkeypatch.setenv("PALM_JOURNAL", str(tmp_path / "old.db"))
     worker = production.start("run", "servers.py:Billing", "--name", "old", script=released)
