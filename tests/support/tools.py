@@ -43,6 +43,7 @@ TOOLS = {
     "java": Tool(("java", "javac"), "apt-get install default-jdk-headless"),
     "junit": Tool((), "apt-get install junit5", ("/usr/share/java/junit-jupiter-api.jar",)),
     "kafka": Tool((), "bash tools/fetch_kafka.sh", (f"{KAFKA_JARS}/kafka_*.jar",)),
+    "libgomp": Tool((), "apt-get install libgomp1", ("/usr/lib/*/libgomp.so.1",)),
     "maven": Tool(("mvn",), "apt-get install maven"),
     "nftables": Tool(("nft",), "apt-get install nftables"),
     "nginx": Tool(("nginx",), "apt-get install nginx-light"),

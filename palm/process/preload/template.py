@@ -28,6 +28,7 @@ from palm.net.threads.main_thread import flush
 from palm.process.channel import Channel, Loaded
 from palm.process.options import EXIT_USAGE_ERROR, ServerOptions
 from palm.process.preload.hazards import count_unnamed_threads, fork_hazards
+from palm.process.preload.openmp import end_openmp_threads
 from palm.process.program import Program, ignoring_user_folder
 from palm.process.stopping import stop_signals
 from palm.process.terminal import say
@@ -60,6 +61,8 @@ def run_template(channel: Channel, options: ServerOptions, processes: int) -> Se
             f"--preload cannot fork {program}, because loading it has left {', '.join(hazards[:MAX_LISTED])}: "
             "create threads, processes and connections in the server's __init__ or on_start, or omit --preload"
         )
+    if count_unnamed_threads():
+        end_openmp_threads()
     gc.freeze()  # otherwise a collection in a worker would copy every shared page
     supervisor = os.getppid()
     signal_on_parent_exit(supervisor, signal.SIGKILL)
@@ -125,7 +128,8 @@ def _warn_of_unnamed_threads(program: Program) -> None:
     if threads := count_unnamed_threads():
         say(
             f"palm: loading {program} has left native threads ({threads}), which the workers of --preload do not "
-            "inherit. pyarrow starts new ones, but OpenMP can hang: run models and queries in __init__ or on_start",
+            "inherit. pyarrow starts new ones, but other libraries can hang: if a worker does, load the models and "
+            "open the databases in __init__ or on_start instead of on import, or omit --preload",
             logging.WARNING,
         )
 
