@@ -6,8 +6,6 @@ is like any other worker, and does not need the template.
 
 from __future__ import annotations
 
-import ctypes
-import errno
 import gc
 import logging
 import os
@@ -16,7 +14,6 @@ import socket
 import struct
 import sys
 import threading
-from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
 from itertools import count
@@ -24,11 +21,11 @@ from itertools import count
 from palm.errors import BadRequest
 from palm.net.system import grpc_after_fork
 from palm.net.system.parent_death import signal_on_parent_exit
-from palm.net.threads.main_thread import flush
 from palm.process.channel import Channel, Loaded
 from palm.process.options import EXIT_USAGE_ERROR, ServerOptions
 from palm.process.preload.hazards import count_unnamed_threads, fork_hazards
 from palm.process.preload.openmp import end_openmp_threads
+from palm.process.preload.orphan import fork_orphan
 from palm.process.program import Program, ignoring_user_folder
 from palm.process.stopping import stop_signals
 from palm.process.terminal import say
@@ -89,7 +86,7 @@ def _answer_requests(channel: Channel, program: Program) -> tuple[int, int]:
                 request, fds, _, _ = socket.recv_fds(requests, NUMBER.size, 1)
                 if not fds:
                     os._exit(0)
-                if not (answer := _fork_orphan()):
+                if not (answer := fork_orphan(lambda: None)):
                     return NUMBER.unpack(request)[0], fds[0]
                 if next(forks) == 1:  # not earlier, because OpenBLAS ends its threads at a fork
                     _warn_of_unnamed_threads(program)
@@ -97,31 +94,6 @@ def _answer_requests(channel: Channel, program: Program) -> tuple[int, int]:
                 os.close(fds[0])
     except BaseException:  # from a signal handler, for example
         os._exit(1)  # the program's cleanup would remove files that the workers still use
-
-
-def _fork_orphan() -> int:
-    """Return 0 in a new process. In this one, return its pid once its parent has exited, or a negated errno."""
-    libc = ctypes.PyDLL(None, use_errno=True)
-    flush()  # or each worker would print the buffered output again
-    libc.fflush(None)
-    reader, writer = os.pipe()
-    with open(reader, "rb", 0) as from_intermediate, open(writer, "wb", 0) as to_template:
-        intermediate = libc.fork()  # with `os.fork`, the program's fork hooks would run twice for each worker
-        if intermediate < 0:
-            return -ctypes.get_errno()
-        if not intermediate:
-            try:
-                answer = os.fork()
-            except OSError as error:
-                answer = -(error.errno or errno.EAGAIN)
-            if not answer:
-                return 0
-            to_template.write(NUMBER.pack(answer))
-            os._exit(0)
-        to_template.close()
-        with suppress(ChildProcessError):  # the program ignores or handles SIGCHLD
-            os.waitpid(intermediate, 0)
-        return int(NUMBER.unpack(from_intermediate.read(NUMBER.size))[0])
 
 
 def _warn_of_unnamed_threads(program: Program) -> None:
