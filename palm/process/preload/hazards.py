@@ -20,6 +20,7 @@ from typing import Any
 import psutil
 
 from palm.net.client_world import EngineThread
+from palm.process.preload.files import database_hazards
 
 _GRPC = "a gRPC channel or server"
 _ZEROMQ = "an open ZeroMQ context"
@@ -52,6 +53,7 @@ def fork_hazards(own_fd: int) -> list[str]:
     hazards = []
     if any(map(_is_open, instances_of("_sqlite3", "Connection"))):
         hazards.append("an open SQLite connection")
+    hazards += database_hazards()
     if any(not context.closed for context in instances_of("zmq", "Context")):
         hazards.append(_ZEROMQ)
     # gRPC's threads may not have named themselves yet.

@@ -23,6 +23,7 @@ from palm.net.system import grpc_after_fork
 from palm.net.system.parent_death import signal_on_parent_exit
 from palm.process.channel import Channel, Loaded
 from palm.process.options import EXIT_USAGE_ERROR, ServerOptions
+from palm.process.preload.files import file_warnings, renew_read_positions
 from palm.process.preload.hazards import count_unnamed_threads, fork_hazards
 from palm.process.preload.openmp import end_openmp_threads
 from palm.process.preload.orphan import fork_orphan
@@ -52,12 +53,7 @@ def run_template(channel: Channel, options: ServerOptions, processes: int) -> Se
         for module in _WORKER_MODULES:
             import_module(module)
         own_release()  # cached now, because PALM may be upgraded on disk before a later fork
-    if hazards := fork_hazards(channel.fd):
-        _limit_exit()
-        raise BadRequest(
-            f"--preload cannot fork {program}, because loading it has left {', '.join(hazards[:MAX_LISTED])}: "
-            "create threads, processes and connections in the server's __init__ or on_start, or omit --preload"
-        )
+    _check_program(program, channel.fd)
     if count_unnamed_threads():
         end_openmp_threads()
     gc.freeze()  # otherwise a collection in a worker would copy every shared page
@@ -67,6 +63,22 @@ def run_template(channel: Channel, options: ServerOptions, processes: int) -> Se
     restart, fd = _answer_requests(channel, program)
     _become_worker(channel, fd, supervisor)
     return replace(options, preloaded_by=restart, replaces_if_hung=True)
+
+
+def _check_program(program: Program, own_fd: int) -> None:
+    if hazards := fork_hazards(own_fd):
+        _limit_exit()
+        raise BadRequest(
+            f"--preload cannot fork {program}, because loading it has left {', '.join(hazards[:MAX_LISTED])}: "
+            "create threads, processes and connections in the server's __init__ or on_start, close connections after "
+            "loading (as with engine.dispose()), or omit --preload"
+        )
+    for warning in file_warnings():
+        say(
+            f"palm: loading {program} has left {warning}: if that matters, open it in __init__ or on_start "
+            "instead, or omit --preload",
+            logging.WARNING,
+        )
 
 
 def _limit_exit() -> None:
@@ -86,7 +98,8 @@ def _answer_requests(channel: Channel, program: Program) -> tuple[int, int]:
                 request, fds, _, _ = socket.recv_fds(requests, NUMBER.size, 1)
                 if not fds:
                     os._exit(0)
-                if not (answer := fork_orphan(lambda: None)):
+                # The worker keeps the open files, with their positions, and the template gets new ones.
+                if not (answer := fork_orphan(renew_read_positions)):
                     return NUMBER.unpack(request)[0], fds[0]
                 if next(forks) == 1:  # not earlier, because OpenBLAS ends its threads at a fork
                     _warn_of_unnamed_threads(program)
