@@ -1,4 +1,4 @@
-"""Finds the threads, connections and subprocesses of this process, which its forks could not use.
+"""Finds the threads, connections, databases and subprocesses of this process, which its forks could not use.
 
 A fork has none of its parent's other threads. It shares the sockets and pipes, so it could read an answer that is meant
 for a sibling. Everything here is read from the running process, and needs Linux.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import os
 import socket
-import stat
 import sys
 import threading
 from collections.abc import Iterator
@@ -20,9 +19,11 @@ from typing import Any
 import psutil
 
 from palm.net.client_world import EngineThread
-from palm.process.preload.files import database_hazards
+from palm.process.preload.files import database_hazards, file_warnings
+from palm.process.preload.sockets import datagram_warnings, socket_hazards
+from palm.process.preload.telemetry import is_export_thread
 
-_GRPC = "a gRPC channel or server"
+_GRPC = "a gRPC channel or server (after closing it, also delete it and its stubs)"
 _ZEROMQ = "an open ZeroMQ context"
 
 _LIBRARY_THREADS = {"event_engine": _GRPC, "grpc": _GRPC, "lifeguard": _GRPC, "ZMQbg": _ZEROMQ}
@@ -34,20 +35,34 @@ _HARMLESS_THREADS = ("jemalloc_bg_thd", "polars-ooc-clea")
 _HARMLESS_SUBPROCESSES = (".resource_tracker", "multiprocessing.forkserver")
 """Parts of the command lines of `multiprocessing`'s helpers, which outlast a pool and exit with their last user."""
 
+_SENDERS = (
+    ("logging.handlers", "SysLogHandler"),
+    ("logging.handlers", "DatagramHandler"),
+    ("statsd.client.udp", "StatsClient"),
+    ("datadog.dogstatsd.base", "DogStatsd"),
+)
+"""The modules and names of classes that never read from their datagram sockets."""
 
-def fork_hazards(own_fd: int) -> list[str]:
-    """Describe everything that rules out a fork, apart from the socket `own_fd`."""
-    gc.unfreeze()  # `get_objects` leaves out frozen objects
-    gc.collect()  # closes the connections that the program has dropped
-    objects = gc.get_objects()
-    classes = {id(kind): kind for kind in map(type, objects)}  # a metaclass can make a class unhashable
 
-    def instances_of(module: str, name: str) -> list[Any]:
+class Heap:
+    """The objects of this process, once the connections that the program has dropped are closed."""
+
+    def __init__(self) -> None:
+        gc.unfreeze()  # `get_objects` leaves out frozen objects
+        gc.collect()
+        self._objects = gc.get_objects()
+        self._classes = {id(kind): kind for kind in map(type, self._objects)}  # a metaclass can make a class unhashable
+
+    def instances_of(self, module: str, name: str) -> list[Any]:
         # `isinstance` would evaluate lazy proxies, such as Django's.
         base = getattr(sys.modules.get(module), name, ())
-        matching = {key for key, kind in classes.items() if issubclass(kind, base)}
-        return [found for found in objects if id(type(found)) in matching] if matching else []
+        matching = {key for key, kind in self._classes.items() if issubclass(kind, base)}
+        return [found for found in self._objects if id(type(found)) in matching] if matching else []
 
+
+def fork_hazards(heap: Heap, own_fd: int) -> list[str]:
+    """Describe everything that rules out a fork, apart from the socket `own_fd`."""
+    instances_of = heap.instances_of
     if any(engine.is_running for engine in instances_of(EngineThread.__module__, EngineThread.__name__)):
         return ["a connected PALM client"]  # its threads and sockets would only obscure the cause
     hazards = []
@@ -63,12 +78,21 @@ def fork_hazards(own_fd: int) -> list[str]:
     pools = instances_of("concurrent.futures.process", "ProcessPoolExecutor")
     if any(getattr(pool, "_result_queue", None) is not None for pool in pools):
         hazards.append("a ProcessPoolExecutor")
-    hazards += [*_python_threads(), *_named_native_threads(), *_sockets(own_fd), *_subprocesses()]
+    hazards += [*_python_threads(), *_named_native_threads(), *socket_hazards(own_fd), *_subprocesses()]
+    if _GRPC in hazards and heap.instances_of("opentelemetry.exporter.otlp.proto.grpc.exporter", "OTLPExporterMixin"):
+        hazards.insert(0, "OpenTelemetry's gRPC exporter (set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf)")
     return list(dict.fromkeys(hazards))
 
 
+def fork_warnings(heap: Heap) -> list[str]:
+    """Describe the files and sockets that forks can use or not, depending on what the program does with them."""
+    attributes = (value for kind in _SENDERS for sender in heap.instances_of(*kind) for value in vars(sender).values())
+    sender_fds = {value.fileno() for value in attributes if issubclass(type(value), socket.socket)}
+    return list(dict.fromkeys([*file_warnings(), *datagram_warnings(sender_fds)]))
+
+
 def count_unnamed_threads() -> int:
-    """Count the native threads that cannot be judged: pyarrow's survive a fork, and OpenMP's look the same."""
+    """Count the native threads that cannot be judged: pyarrow's survive a fork, and others look the same."""
     return list(_native_thread_names()).count(_thread_name(os.getpid()))
 
 
@@ -83,7 +107,8 @@ def _is_open(connection: Any) -> bool:
 def _python_threads() -> Iterator[str]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     for ident in sys._current_frames().keys() - {threading.get_ident()}:  # includes those of `_thread`
-        yield f"the thread {names[ident]!r}" if ident in names else "a thread"
+        if not is_export_thread(names.get(ident, "")):
+            yield f"the thread {names[ident]!r}" if ident in names else "a thread"
 
 
 def _named_native_threads() -> Iterator[str]:
@@ -113,25 +138,3 @@ def _subprocesses() -> Iterator[str]:
             if not is_harmless and child.status() != psutil.STATUS_ZOMBIE:
                 program = child.name().partition(" ")[0]  # a title can include arguments, and so secrets
                 yield f"the subprocess {program!r}"
-
-
-def _sockets(own_fd: int) -> Iterator[str]:
-    inodes = {}
-    for fd in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # the descriptor of the listing itself
-            if stat.S_ISSOCK((status := os.fstat(fd)).st_mode):
-                inodes[fd] = status.st_ino
-    # Under systemd, stdout is a socket, and a logging library may have duplicated it.
-    expected = {inodes.get(fd) for fd in (0, 1, 2, own_fd)}
-    return (_describe_socket(fd) for fd, inode in inodes.items() if inode not in expected)
-
-
-def _describe_socket(fd: int) -> str:
-    for relation, get_address in ("connected", socket.socket.getpeername), ("bound", socket.socket.getsockname):
-        with suppress(OSError), socket.socket(fileno=os.dup(fd)) as copy:
-            match get_address(copy):
-                case (host, port, *_) if port:
-                    return f"a socket {relation} to {host} port {port}"
-                case str(path) if path:
-                    return f"a socket {relation} to {path}"
-    return "a socket without an address (an event loop has two)"

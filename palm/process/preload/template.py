@@ -23,10 +23,11 @@ from palm.net.system import grpc_after_fork
 from palm.net.system.parent_death import signal_on_parent_exit
 from palm.process.channel import Channel, Loaded
 from palm.process.options import EXIT_USAGE_ERROR, ServerOptions
-from palm.process.preload.files import file_warnings, renew_read_positions
-from palm.process.preload.hazards import count_unnamed_threads, fork_hazards
+from palm.process.preload.files import renew_read_positions
+from palm.process.preload.hazards import Heap, count_unnamed_threads, fork_hazards, fork_warnings
 from palm.process.preload.openmp import end_openmp_threads
 from palm.process.preload.orphan import fork_orphan
+from palm.process.preload.telemetry import reset_exporters
 from palm.process.program import Program, ignoring_user_folder
 from palm.process.stopping import stop_signals
 from palm.process.terminal import say
@@ -66,14 +67,15 @@ def run_template(channel: Channel, options: ServerOptions, processes: int) -> Se
 
 
 def _check_program(program: Program, own_fd: int) -> None:
-    if hazards := fork_hazards(own_fd):
+    heap = Heap()
+    if hazards := fork_hazards(heap, own_fd):
         _limit_exit()
         raise BadRequest(
             f"--preload cannot fork {program}, because loading it has left {', '.join(hazards[:MAX_LISTED])}: "
             "create threads, processes and connections in the server's __init__ or on_start, close connections after "
             "loading (as with engine.dispose()), or omit --preload"
         )
-    for warning in file_warnings():
+    for warning in fork_warnings(heap):
         say(
             f"palm: loading {program} has left {warning}: if that matters, open it in __init__ or on_start "
             "instead, or omit --preload",
@@ -120,6 +122,7 @@ def _warn_of_unnamed_threads(program: Program) -> None:
 
 
 def _become_worker(channel: Channel, fd: int, supervisor: int) -> None:
+    reset_exporters()
     os.setsid()
     os.set_blocking(fd, False)
     os.dup2(fd, channel.fd, inheritable=False)
