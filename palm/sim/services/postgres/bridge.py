@@ -110,6 +110,8 @@ class Bridges:
     def __init__(self, port: int) -> None:
         self._port = port
         self._bridges: dict[int, Bridge] = {}
+        self._hang_ups = sockets.real_poll()
+        """Watches the peers of all bridges, so that `drop_closed` takes one system call."""
 
     def find(self, descriptor: int) -> Bridge | None:
         return self._bridges.get(os.fstat(descriptor).st_ino)
@@ -120,12 +122,16 @@ class Bridges:
             return bridge
         bridge = Bridge(descriptor, service)
         self._bridges[os.fstat(descriptor).st_ino] = bridge
+        if bridge.peer.fileno() >= 0:
+            self._hang_ups.register(bridge.peer, 0)
         sockets.register(descriptor, bridge)
         return bridge
 
     def drop_closed(self) -> None:
-        for inode, bridge in list(self._bridges.items()):
-            if bridge.peer.fileno() >= 0 and poll_descriptor(bridge.peer.fileno(), 0, 0):
+        closed = dict(self._hang_ups.poll(0))
+        for inode, bridge in list(self._bridges.items()) if closed else ():
+            if bridge.peer.fileno() in closed:
+                self._hang_ups.unregister(bridge.peer)
                 del self._bridges[inode]
                 bridge.drop()
 
@@ -148,7 +154,8 @@ def poll_descriptor(descriptor: int, events: int, timeout_s: float | None) -> in
     """Wait in real time for `poll` events on a real descriptor. A hang-up or an error is always reported."""
     poller = sockets.real_poll()
     poller.register(descriptor, events)
-    return sum(found for _, found in poller.poll(None if timeout_s is None else timeout_s * 1000))
+    found = poller.poll(None if timeout_s is None else timeout_s * 1000)
+    return found[0][1] if found else 0
 
 
 def _user_timeout_ns(descriptor: int) -> int:

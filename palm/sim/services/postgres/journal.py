@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from contextlib import closing, contextmanager
-from functools import partial
 
 from palm.journal.pool import PooledJournal
 from palm.journal.subscriptions import channel_id
@@ -15,7 +14,7 @@ from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.spare_journal import use_spare_journal
-from palm.sim.services.postgres.wire import Message, pop_message, startup_message
+from palm.sim.services.postgres.wire import Message, pop_messages, startup_message
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.patching.patches import patched
 
@@ -64,7 +63,7 @@ class Journals:
                 self._backend.submit(Batch([Message(b"Q", b"LISTEN %s\0" % name)], ""))
 
     def reply(self, data: bytes, outcome: str | None = None, *, is_uncommitted: bool = False) -> None:
-        for message in iter(partial(pop_message, bytearray(data)), None):
+        for message in pop_messages(bytearray(data)):
             if message.kind == b"A":
                 name, text, _ = message.body[4:].split(b"\0")
                 self.simulated.publish(self._channels[name], text.decode())

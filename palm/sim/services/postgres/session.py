@@ -5,18 +5,22 @@ from __future__ import annotations
 import re
 import reprlib
 import struct
-from functools import partial
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from typing import NamedTuple
 
 from palm.sim.libraries.sqlalchemy.engines import watch_sqlalchemy_pools
 from palm.sim.services.postgres import sql
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
-from palm.sim.services.postgres.wire import Message, pop_message
+from palm.sim.services.postgres.wire import Message, pop_messages, pop_opening
 from palm.sim.services.service import Client, ServiceRequest
 from palm.sim.user_code.effects import Statement
 
 _MAX_SHOWN_CHARACTERS = 300
 _MAX_SHOWN_STATEMENTS = 6
+_MAX_CACHED_TEXTS, _MAX_CACHED_TEXT_BYTES = 1000, 8000
+"""Bound the cache of `_Text` objects, because some drivers write the parameters into the SQL."""
 _CANCEL_REQUEST = struct.pack("!HH", 1234, 5678)
 _AWAITS_REPLY = (b"Q", b"S", b"H", b"F", b"c", b"f")
 """The kinds of message after which a client waits: Query, Sync, Flush, FunctionCall, CopyDone and CopyFail."""
@@ -45,22 +49,23 @@ class Session:
         self._has_started = False
         self._unparsed = bytearray()
         self._messages: list[Message] = []
-        self._prepared: dict[bytes, bytes] = {}
+        self._prepared: dict[bytes, _Text] = {}
 
     def parse(self, data: bytes) -> ServiceRequest | None:
         self._unparsed += data
         if not self._has_started:
-            opening = pop_message(self._unparsed, has_kind=False)
+            opening = pop_opening(self._unparsed)
             return None if opening is None else ServiceRequest("", False, partial(self._open, opening))
-        self._messages += iter(partial(pop_message, self._unparsed), None)
+        self._messages += pop_messages(self._unparsed)
         if self._messages and self._messages[-1].kind == b"X":  # Terminate
             return ServiceRequest("", False, self._terminate)
         ends = [index for index, message in enumerate(self._messages, 1) if message.kind in _AWAITS_REPLY]
         if not ends:
             return None
         messages, self._messages = self._messages[: ends[-1]], self._messages[ends[-1] :]
-        statements = [item for item in map(self._statement, messages) if not _SESSION_SETUP.fullmatch(item[0])]
-        writes = any(not _READS.match(text) or _CHANGES.search(text) for text, _ in statements)
+        executed = self._read_statements(messages)
+        statements: list[Statement] = [(text.readable, values) for text, values in executed]
+        writes = any(text.writes for text, _ in executed)
         description = "; ".join(
             f"{text} {reprlib.repr(values)}" if values else text for text, values in statements[:_MAX_SHOWN_STATEMENTS]
         )
@@ -68,7 +73,7 @@ class Session:
             description = (
                 f"{description[: _MAX_SHOWN_CHARACTERS // 2]} ... {description[-_MAX_SHOWN_CHARACTERS // 2 :]}"
             )
-        execute = partial(self._backend.submit, Batch([*map(_rewrite, messages)], description))
+        execute = partial(self._backend.submit, Batch(messages, description))
         return ServiceRequest(description, writes, execute, statements, self._backend.is_in_transaction)
 
     def close(self) -> None:
@@ -88,29 +93,47 @@ class Session:
             self._has_started = True
             self._backend.submit(Batch([Message(b"", sql.rewrite_startup(opening.body))], ""))
 
-    def _statement(self, message: Message) -> Statement:
-        """Return the statement that a message runs, with its parameters. Its text is empty if it runs none."""
-        match message.kind:
-            case b"Q":
-                return _readable(message.body[:-1]), ()
-            case b"P":
-                name, statement, _ = message.body.split(b"\0", 2)
-                self._prepared[name] = statement
-            case b"B":
-                _, name, rest = message.body.split(b"\0", 2)
-                return _readable(self._prepared.get(name, b"EXECUTE " + name)), _parameters(rest)
-            case b"c":
-                return "COPY: the rows", ()
-        return "", ()
+    def _read_statements(self, messages: list[Message]) -> list[tuple[_Text, Sequence[object]]]:
+        """Return the statements that the messages run, with their parameters, and rewrite their SQL in the list."""
+        executed: list[tuple[_Text, Sequence[object]]] = []
+        for index, message in enumerate(messages):
+            match message.kind:
+                case b"Q":
+                    text = _text_of(message.body[:-1])
+                    messages[index] = Message(b"Q", text.rewritten + message.body[-1:])
+                    executed.append((text, ()))
+                case b"P":
+                    name, statement, types = message.body.split(b"\0", 2)
+                    text = self._prepared[name] = _text_of(statement)
+                    messages[index] = Message(b"P", b"\0".join((name, text.rewritten, types)))
+                case b"B":
+                    _, name, rest = message.body.split(b"\0", 2)
+                    executed.append((self._prepared.get(name) or _text_of(b"EXECUTE " + name), _parameters(rest)))
+                case b"c":
+                    executed.append((_text_of(b"COPY: the rows"), ()))
+        return [(text, values) for text, values in executed if not text.is_setup]
 
 
-def _rewrite(message: Message) -> Message:
-    if message.kind == b"Q":
-        return Message(b"Q", sql.rewrite(message.body))
-    if message.kind == b"P":
-        name, statement, types = message.body.split(b"\0", 2)
-        return Message(b"P", b"\0".join((name, sql.rewrite(statement), types)))
-    return message
+class _Text(NamedTuple):
+    """What follows from a statement's SQL alone. A program repeats few statements, so this is cached."""
+
+    readable: str
+    rewritten: bytes
+    is_setup: bool
+    writes: bool
+
+
+def _text_of(statement: bytes) -> _Text:
+    return _cached_text(statement) if len(statement) <= _MAX_CACHED_TEXT_BYTES else _examine(statement)
+
+
+def _examine(statement: bytes) -> _Text:
+    readable = _readable(statement)
+    writes = not _READS.match(readable) or bool(_CHANGES.search(readable))
+    return _Text(readable, sql.rewrite(statement), bool(_SESSION_SETUP.fullmatch(readable)), writes)
+
+
+_cached_text = lru_cache(_MAX_CACHED_TEXTS)(_examine)
 
 
 def _readable(statement: bytes) -> str:

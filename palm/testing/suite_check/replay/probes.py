@@ -7,12 +7,11 @@ import sqlite3
 import weakref
 from collections.abc import Hashable, Iterator, MutableMapping
 from contextlib import closing, contextmanager, suppress
-from functools import partial
 from typing import Any
 
 from palm.sim.libraries.django import queries as django_orm
 from palm.sim.libraries.sqlalchemy import queries as sqlalchemy_orm
-from palm.sim.services.postgres.wire import pop_message
+from palm.sim.services.postgres.wire import pop_messages
 from palm.sim.timeline.model import Execution, Step, Timeline
 from palm.sim.timeline.targets import with_values
 from palm.sim.user_code.effects import Effect
@@ -46,7 +45,7 @@ class Probes:
     def result_of(self, step: Step, effect: Effect) -> list[int] | None:
         """Return a hash of each row that a read has just returned, or None if they are unknown."""
         if step.kind == "postgres":
-            messages = iter(partial(pop_message, bytearray(effect.reply)), None)
+            messages = pop_messages(bytearray(effect.reply))
             return [hash(message.body) for message in messages if message.kind == b"D"]
         # SQLite produces rows only while the application fetches them, so this needs a query of its own.
         connection = self._connections.get(step.execution)
