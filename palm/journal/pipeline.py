@@ -57,10 +57,12 @@ class Pipeline:
     Attributes:
         row_count: How many rows the last statement has changed.
         succeeded: How many statements of the last `run` have succeeded.
+        recurring: The SQL of statements that are known to recur, and so are prepared at their first use.
     """
 
     def __init__(self, raw: psycopg.Connection[Any], *, may_prepare: bool) -> None:
         self.row_count = self.succeeded = 0
+        self.recurring: set[str] = set()
         self._raw = raw
         self._encoding = raw.info.encoding
         self._encoder = Transformer(raw)  # kept, because it looks up the dumper of each type only once
@@ -128,7 +130,7 @@ class Pipeline:
         if len(self._uses) > MAX_PREPARED:
             self._uses.clear()
         self._uses[key] += 1
-        if not self._may_prepare or self._uses[key] <= PREPARE_AFTER_USES:
+        if not self._may_prepare or (self._uses[key] <= PREPARE_AFTER_USES and key[0] not in self.recurring):
             return b"", False
         del self._uses[key]
         if len(self._names) >= MAX_PREPARED:

@@ -15,6 +15,7 @@ from palm.sim.user_code.effects import OWN_WORK, current_process
 from palm.sim.user_code.origin import current_origin
 
 _WRITTEN_TABLE = re.compile(r"(?:INTO|UPDATE|DELETE FROM) (palm_\w+)")
+_HEARTBEAT = "UPDATE palm_dispatchers SET seen_at = ?"
 
 
 class DatabaseJournal(PooledJournal):
@@ -63,6 +64,7 @@ class _WatchedTransaction:
 
     def __init__(self, tx: Any, dialect: str) -> None:
         self._tx = tx
+        self._is_postgres = dialect == "postgresql"
         self._changes_before = tx.changes if dialect == "sqlite" else None
         self.tables: set[str] = set()
 
@@ -78,6 +80,10 @@ class _WatchedTransaction:
     def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
         for text, _ in statements:
             self.tables.update(_WRITTEN_TABLE.findall(text))
+        # Every run has new connections, which would plan these large queries again and again. No result of a heartbeat
+        # depends on the plan.
+        if self._is_postgres and any(text.startswith(_HEARTBEAT) for text, _ in statements):
+            return list(self._tx.execute_recurring(statements))
         return list(self._tx.execute_batch(statements))
 
     def commit_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:

@@ -21,7 +21,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from palm import RegisteredServer, function
 from palm.errors import BadRequest, HandlerFailed
-from palm.sim.services.postgres import server, sql
+from palm.journal.postgres import PostgresConnection
+from palm.sim.services.postgres import server, sql, wire
 from palm.sim.timeline.explain import explain
 from palm.sim.user_code.effects import Kill, LoseReply, Refuse
 from palm.testing import Simulation
@@ -385,6 +386,36 @@ def test_a_task_commits_and_rolls_back_with_the_transaction_that_enqueues_it(sim
     assert any(step.kind == "postgres" and "palm_tasks" in step.description for step in sim.timeline.steps)
     sim.run(20)
     assert sum(step.kind == "postgres" for step in sim.timeline.steps) == 2  # the claim and the outcome, and no polling
+
+
+def test_a_heartbeat_plans_its_statements_once_and_leaves_later_plans_alone(sim, monkeypatch):
+    monkeypatch.setenv("PALM_JOURNAL", sim.postgres())
+    seen, execute = [], PostgresConnection.execute_recurring
+
+    def observed(connection, statements):
+        rows = execute(connection, statements)
+        columns = "sum(custom_plans), count(*) >= 3, current_setting('plan_cache_mode')"
+        seen.extend(connection.execute(f"SELECT {columns} FROM pg_prepared_statements"))
+        return rows
+
+    class Mail(RegisteredServer):
+        @function(retries=1)
+        def send(self, name: str) -> None: ...
+
+    monkeypatch.setattr(PostgresConnection, "execute_recurring", observed)
+    sim.serve(Mail, name="mail")
+    sim.run(5)
+    assert len(seen) > 1 and set(seen) == {(0, True, "auto")}
+
+
+def test_messages_are_parsed_wherever_their_bytes_are_split():
+    messages = [wire.Message(b"Q", b"SELECT 1\0"), wire.SYNC, wire.Message(b"d", b"rows"), wire.FLUSH]
+    data = wire.encode(messages)
+    for split in range(len(data) + 1):
+        buffer = bytearray(data[:split])
+        first = wire.pop_messages(buffer)
+        buffer += data[split:]
+        assert first + wire.pop_messages(buffer) == messages and not buffer
 
 
 def test_a_named_job_survives_a_kill_before_its_client_has_connected(sim, monkeypatch):
