@@ -79,7 +79,7 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
     reference_calls = reference.executions if reference is not None and faults else []
     facts += islice(_repeats(executions, reference_calls), MAX_LISTED_REPEATS)
     facts += islice(_background_repeats(timeline, reference), 1)
-    plausible = plausible_races(executions[:MAX_COMPARED_EXECUTIONS])
+    plausible = plausible_races(executions[:MAX_COMPARED_EXECUTIONS], uses_locks=True)
     race = plausible[0] if plausible else None
     races = _describe_races(plausible) or [*islice(_interleavings(executions[:MAX_COMPARED_EXECUTIONS]), 1)]
     facts += races
@@ -111,7 +111,7 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
 def race_sentences(executions: Sequence[Execution], races: list[Race] | None = None) -> list[str]:
     """Describe a deadlock among web requests, if there was one, and then `races` or else the most plausible ones."""
     steps = sorted((step for call in executions for step in call.steps), key=lambda step: step.index)
-    races = plausible_races(executions[:MAX_COMPARED_EXECUTIONS]) if races is None else races
+    races = plausible_races(executions[:MAX_COMPARED_EXECUTIONS], uses_locks=True) if races is None else races
     return [sentence for sentence, _ in (*_deadlock(steps), *_describe_races(races))]
 
 
