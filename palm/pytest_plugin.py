@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result
     from palm.scenario.scenario import Scenario
     from palm.testing.explorer.pytest_session import PytestSession
+    from palm.testing.notes import Output
     from palm.testing.recorder import Recording
     from palm.testing.simulate import Simulation
 
@@ -219,6 +220,21 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         from palm.testing import notes
 
         notes.uncaptured = partial(_uncaptured, session.config)
+        notes.swap_output = partial(_swap_output, session.config)
+
+
+def _swap_output(config: pytest.Config, new: Output) -> Output:
+    old = type(new)()
+    if (capture := config.pluginmanager.getplugin("capturemanager")) is not None and capture.is_globally_capturing():
+        captured = capture.read_global_capture()
+        old = old._replace(stdout=captured.out, stderr=captured.err)
+        sys.stdout.write(new.stdout)
+        sys.stderr.write(new.stderr)
+    if (logs := config.pluginmanager.getplugin("logging-plugin")) is not None:
+        old = old._replace(log=logs.report_handler.stream.getvalue())
+        logs.report_handler.clear()
+        logs.report_handler.stream.write(new.log)
+    return old
 
 
 @contextmanager

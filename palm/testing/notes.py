@@ -20,12 +20,23 @@ class Note(NamedTuple):
     example: str = ""
 
 
+class Output(NamedTuple):
+    """The text that pytest has captured for the report of the running test."""
+
+    stdout: str = ""
+    stderr: str = ""
+    log: str = ""
+
+
 _pending: dict[str, str] = {}
 """The first example of each text. `explore` repeats a test, and with it the test's notes."""
 _updated: dict[Hashable, str] = {}
 
 uncaptured: Callable[[], AbstractContextManager[bool]] = lambda: nullcontext(False)  # noqa: E731  # a default
 """Suspends pytest's capture of the output, and yields whether there was any. PALM's plugin sets it."""
+
+swap_output: Callable[[Output], Output] = lambda new: Output()  # noqa: E731  # a default
+"""Replaces the captured output, and returns the old one. PALM's plugin sets it."""
 
 
 def add_note(text: str, example: str = "") -> None:

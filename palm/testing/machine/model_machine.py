@@ -15,7 +15,7 @@ from hypothesis.stateful import initialize, precondition, rule
 from palm.errors import BadRequest
 from palm.scenario.fault_names import as_fault
 from palm.sim.kernel import NANOSECONDS
-from palm.testing import rules
+from palm.testing import notes, rules
 from palm.testing.machine.callers import Callers
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import Result
@@ -207,6 +207,8 @@ class ModelMachine(PalmMachine):
     def begin(self, seed: int, calls: Sequence[PlannedCall] = (), closing: Mapping[str, Any] | None = None) -> None:
         """Internal: start the cluster and some calls, because Hypothesis may have switched `make_calls` off."""
         type(self).__empty_bundles = None
+        if currently_in_test_context():  # a report shows the output of one example
+            notes.swap_output(notes.Output())
         self.__closing = [self.__definition.call(0, *item) for item in (closing or {}).items()]
         super().begin(seed)
         if "cut-service" in self.faults:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 import warnings
 
@@ -390,6 +391,43 @@ class Alone(Machine):
 TestMachine, TestAlone = Machine.TestCase, Alone.TestCase
 TestAlone.settings = settings(TestAlone.settings, max_examples=2)
 """
+
+
+NOISY_MACHINE = """
+import itertools, logging, sys
+from hypothesis.stateful import rule
+
+RUNS = itertools.count()
+
+
+class Noisy(Machine):
+    def palm_setup(self, sim):
+        self.number = next(RUNS)
+        print(f"stdout of run {self.number}.")
+        print(f"stderr of run {self.number}.", file=sys.stderr)
+        logging.error(f"log of run {self.number}.")
+
+    def judge(self, sent, results):
+        assert len(self.palm_history) < 3, f"run {self.number} has failed"
+
+
+class NoisyWithRule(Noisy):
+    @rule()
+    def idle(self):
+        pass
+
+
+Noisy.instances, Noisy.faults = 1, ()
+TestSearch, TestRules = Noisy.TestCase, NoisyWithRule.TestCase
+"""
+
+
+@pytest.mark.parametrize("name", ["TestSearch", "TestRules"])
+def test_a_report_shows_the_output_of_only_the_reported_run(tmp_path, name):
+    (tmp_path / "test_counter.py").write_text(PROJECT + NOISY_MACHINE)
+    report = command(tmp_path, f"pytest test_counter.py::{name}").stdout
+    [number] = set(re.findall(r"E .*run (\d+) has failed", report))
+    assert re.findall(r"(\w+) of run (\d+)\.", report) == [(kind, number) for kind in ("stdout", "stderr", "log")]
 
 
 def test_pytest_shows_the_first_failure_at_once_and_steps_that_repeat_it(tmp_path):

@@ -8,6 +8,7 @@ from typing import NoReturn
 from hypothesis import Phase, settings
 
 from palm.errors import BadRequest
+from palm.testing import notes
 from palm.testing.machine.earlier_results import NoField
 from palm.testing.machine.hypothesis_internals import ignores_database
 from palm.testing.machine.model_tally import ModelTally, Passed
@@ -163,6 +164,7 @@ class Search:
             failure = self._shrink(first)
             self._save(failure)
         Recording.latest = failure.recording  # pytest's report and its HTML show this simulation
+        notes.swap_output(failure.output)
         code = as_code(self._machine, failure.steps)
         if code[0] not in getattr(failure.error, "__notes__", ()):  # Hypothesis adds the steps of its own failures
             blobs = [note for note in getattr(first.error, "__notes__", ()) if "@reproduce_failure" in note]

@@ -13,8 +13,10 @@ from hypothesis import Phase, Verbosity, example, given, settings
 from hypothesis import strategies as st
 from hypothesis.errors import UnsatisfiedAssumption
 
+from palm.testing import notes
 from palm.testing.machine.hypothesis_internals import pretty, with_reporter
 from palm.testing.machine.model_tally import Passed
+from palm.testing.notes import Output
 from palm.testing.recorder import Recording
 
 Machine = Any
@@ -31,6 +33,7 @@ class Failure(NamedTuple):
     error: BaseException
     recording: Recording | None
     notes: Sequence[str] = ()
+    output: Output = Output()
 
     @property
     def origin(self) -> object:
@@ -57,7 +60,7 @@ def run_steps(state: Machine, steps: list[Step]) -> Passed | Failure:
     except (UnsatisfiedAssumption, SkipTest):
         raise
     except failure_classes() as error:
-        return Failure(steps, error, Recording.latest)
+        return Failure(steps, error, Recording.latest, output=notes.swap_output(Output()))
     passed: Passed = state._palm_passed
     return passed
 
