@@ -32,7 +32,10 @@ SUBJECTS = {
         *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
         *("many_clients", "queued_calls"),
     ),
-    "capacity": ("worker_costs", "many_workers", "large_cluster", "sim_rate", "model_machine", "predict"),
+    "capacity": (
+        *("worker_costs", "many_workers", "large_cluster", "sim_rate"),
+        *("model_machine", "model_passes", "predict"),
+    ),
 }
 """The benchmarks of each package. Each is a module whose function `measure` returns a `Figure` or yields several."""
 
@@ -51,7 +54,7 @@ SLOW = (
         "table_ordinary",
         "bucket_tables",
     ),
-    *("shared_server", "scale_out", "overload", "sick_worker", "queued_calls", "many_workers"),
+    *("shared_server", "scale_out", "overload", "sick_worker", "queued_calls", "many_workers", "model_passes"),
 )
 """The benchmarks that have one round by default, because it takes most of a minute."""
 

@@ -116,9 +116,9 @@ def python_path(package: Path) -> str:
     return os.pathsep.join([str(package), str(REPOSITORY)])
 
 
-def answer_of(process: subprocess.Popen[str]) -> Any:
+def answer_of(process: subprocess.Popen[str], timeout_s: float = ROUND_S) -> Any:
     """Wait for a child's function and return its result. Raises RuntimeError if the child failed."""
-    output, _ = process.communicate(timeout=ROUND_S)
+    output, _ = process.communicate(timeout=timeout_s)
     if process.returncode:
         raise RuntimeError(f"{process.args!r} ended with {process.returncode}; run it by hand to see why")
     return json.loads(output)

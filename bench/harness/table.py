@@ -127,6 +127,9 @@ ROWS = {
     "many_workers_cpu": Row("many_workers", "CPU time to distribute each of its messages"),
     "model_machine": Row("model_machine", "A `ModelMachine` on a correct counter"),
     "model_shrinking": Row("model_machine", "Its failures on six servers with a bug"),
+    "model_example": Row("model_passes", "An auction with tasks on PostgreSQL"),
+    "model_auction": Row("model_passes", "The same, with the default settings"),
+    "model_orders": Row("model_passes", "An order service with the store and an HTTP API"),
 }
 
 HEADLINES = {
