@@ -292,6 +292,30 @@ def test_an_idle_session_is_ended_by_its_timeout(sim):
     assert spared == [None] * 3
 
 
+IDLE_TIMEOUTS = "-c idle_session_timeout=20s -c idle_in_transaction_session_timeout=40s"
+
+
+def test_own_connection_of_the_test_is_ended_only_in_an_idle_transaction(sim):
+    with psycopg.connect(sim.postgres(), autocommit=True, options=IDLE_TIMEOUTS) as db:
+        sim.run(60)
+        db.execute("BEGIN")
+        sim.run(60)
+        with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
+            db.execute("SELECT 1")
+
+
+def test_own_connection_of_an_async_test_is_ended_only_in_an_idle_transaction(sim):
+    async def main(url):
+        async with await psycopg.AsyncConnection.connect(url, autocommit=True, options=IDLE_TIMEOUTS) as db:
+            await asyncio.sleep(60)
+            await db.execute("BEGIN")
+            await asyncio.sleep(60)
+            with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
+                await db.execute("SELECT 1")
+
+    sim.complete(main(sim.postgres()))
+
+
 def test_notifications_reach_each_driver(sim):
     def with_psycopg(url):
         with psycopg.connect(url, autocommit=True) as db:

@@ -41,6 +41,7 @@ class Connection:
         """
         process = current_process()
         self.owner = "the test" if process is None else process.name.partition("/")[0]
+        self.is_tests_own = process is None or process.name == "program"  # which runs `Simulation.complete`
         self._is_direct = current_environment() is None
         self._requests = Gate(service, current_machine(), is_to_service=True)
         self._replies = Gate(service, current_machine(), is_to_service=False)

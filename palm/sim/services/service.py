@@ -50,6 +50,9 @@ class Client(Protocol):
     owner: str
     """The name of the instance that opened the connection."""
 
+    is_tests_own: bool
+    """Whether the test itself has opened the connection, in blocking or asynchronous code."""
+
     def report_wait(self, holder: str) -> None:
         """Record in the timeline that the oldest pending request waits for a lock. `holder` describes who has it."""
 

@@ -27,6 +27,7 @@ class Journals:
     """
 
     owner = "the journal's listener"
+    is_tests_own = False
 
     def __init__(self, database: Database, simulated: SimJournal) -> None:
         self.simulated = simulated
