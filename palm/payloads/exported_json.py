@@ -1,6 +1,7 @@
 """Compares a row that its function has rejected with the way in which pandas, Python and BigQuery export JSON.
 
-Only whole numbers such as `2.0` are corrected. The other differences get advice. Valid rows never reach this module.
+Only whole numbers such as `2.0` are corrected, unless pydantic's strict mode refuses them. The other differences get
+advice. Valid rows never reach this module.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import lru_cache
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 import msgspec
 
 from palm.payloads import marks
 from palm.payloads.column_types import ColumnType, field_of_hint, kind_of
-from palm.payloads.pydantic.codec import holds_model, wants_pydantic
+from palm.payloads.pydantic.codec import holds_model, strictness_check, wants_pydantic
 from palm.payloads.values import ValueCodec
 
 _EXACT_FLOAT_LIMIT = 2**53
@@ -39,10 +40,17 @@ def review_row(payload: bytes, codec: ValueCodec) -> Review:
     """Examine a payload that a JSON codec has rejected."""
     walk = _Walk()
     try:
-        row = walk.visit(marks.parse_suffixed(payload), _expected_by(codec), "$")
+        row = walk.visit(original := marks.parse_suffixed(payload), _expected_by(codec), "$")
     except (ValueError, RecursionError):
         return Review(None, describe_non_finite(payload.decode(errors="replace")))
-    return Review(marks.write_suffixed(row) if walk.has_corrected else None, walk.advice())
+    if not walk.has_corrected:
+        return Review(None, walk.advice())
+    for name, has_refused_float in _strictness_checks(codec).items():
+        if name is None and has_refused_float(payload):
+            return Review(None, walk.advice())
+        if name is not None and name in row and has_refused_float(marks.write_suffixed(original[name])):
+            row[name] = original[name]  # the others stay corrected, so that the error names this argument
+    return Review(marks.write_suffixed(row), walk.advice())
 
 
 def describe_non_finite(text: str) -> str:
@@ -123,6 +131,13 @@ def _expected_by_hint(hint: Any) -> _Expected:
         else:  # its only custom types are subclasses of times
             schema = msgspec.json.schema(hint, schema_hook=lambda _: {"type": "string"})
     return _Expected([schema], schema.get("$defs", {}), field_of_hint(hint).type, is_pydantic=is_pydantic)
+
+
+@lru_cache(maxsize=256)
+def _strictness_checks(codec: ValueCodec) -> dict[str | None, Callable[[bytes], bool]]:
+    """Return the checks for the parameters of an `rpc` function by name, or that for a whole payload under None."""
+    hints = codec.json_hint if isinstance(codec.json_hint, dict) else {None: codec.json_hint}
+    return {name: check for name, hint in hints.items() if (check := strictness_check(hint))}
 
 
 class _Walk:

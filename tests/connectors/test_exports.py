@@ -12,7 +12,6 @@ from enum import IntEnum
 from typing import Any, Literal, NamedTuple
 
 import pandas
-import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -35,11 +34,6 @@ class Item:
     count: int | None = 0
 
 
-class StrictItem(pydantic.BaseModel, strict=True):
-    name: str
-    count: int | None
-
-
 @dataclass
 class Visit:
     id: int
@@ -52,9 +46,6 @@ class Stock(palm.RegisteredServer):
 
     def untyped(self, row: dict) -> dict:
         return row
-
-    def strict(self, item: StrictItem) -> StrictItem:
-        return item
 
     async def awaited(self, item: Item) -> Item:
         return item
@@ -200,7 +191,7 @@ def test_repeated_header_is_reported_with_its_line(jobs, part):
         assert sum("repeats its header in line 3" in text for text in jobs.warnings) == 1
 
 
-@pytest.mark.parametrize("function", ["copy", "strict", "awaited", "batched", "in_child", "by_name"])
+@pytest.mark.parametrize("function", ["copy", "awaited", "batched", "in_child", "by_name"])
 def test_whole_float_fills_an_int_only_in_a_file(jobs, function):
     jobs.write("a.parquet", FRAME.to_parquet())
     jobs.write("a.jsonl", FRAME.to_json(orient="records", lines=True) + '{"name": "c", "count": 2.5}')

@@ -294,7 +294,18 @@ MISSING_COLUMN_IS_REPORTED = Difference(
     ("tests/manual/test_recipes.py::test_beam_recipes_agree_with_duckdb_on_many_rows_with_skewed_keys",),
 )
 
+STRICT_FIELD_REFUSES_FLOAT = Difference(
+    "a strict field refuses a file's whole float",
+    "0.15.0 alone let `2.0` in a file fill a strict pydantic integer, so a job that checked a feed against its "
+    "contract silently passed such rows. They now fail, and can be retried.",
+    tuple(
+        f"tests/connectors/test_exports.py::test_whole_float_fills_an_int_only_in_a_file[{kind}-strict]"
+        for kind in ("ordinary", "direct")
+    ),
+)
+
 ACCEPTED = (
+    STRICT_FIELD_REFUSES_FLOAT,
     MISSING_COLUMN_IS_REPORTED,
     INVALID_INPUT_IS_SAMPLED,
     ASYNCPG_IS_REDIRECTED,

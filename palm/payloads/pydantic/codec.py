@@ -83,6 +83,27 @@ def has_validators(hint: Any) -> bool:
     return traits_of(_adapter(hint).core_schema).has_validators
 
 
+def strictness_check(hint: Any) -> Callable[[bytes], bool] | None:
+    """Return a function that says whether JSON has a float in the place of a strict integer, or None if nothing in the
+    hint is strict. It asks pydantic, which alone knows how the settings of fields and of nested models combine.
+    """
+    if not wants_pydantic(hint, anywhere=True):
+        return None
+    adapter = _adapter(hint)
+    if not traits_of(adapter.core_schema).has_strict_parts:
+        return None
+
+    def has_refused_float(payload: bytes) -> bool:
+        try:
+            adapter.validator.validate_json(payload)
+        except Exception as error:  # users' validators can raise anything
+            problems = error.errors() if isinstance(error, ValueError) and hasattr(error, "errors") else []
+            return any(problem["type"] == "int_type" and type(problem["input"]) is float for problem in problems)
+        return False
+
+    return has_refused_float
+
+
 class ValidationError(ValueError):
     """pydantic's error without the values that it quotes. Callers see this name as the `kind` of a `HandlerFailed`."""
 

@@ -32,6 +32,7 @@ class Traits:
         lost_key_mark: The mark for a value with a key that the type cannot read back, or empty if there can be none.
             It differs between types that would read such a key differently.
         may_be_unreadable: Whether the type may reject its own JSON, because of a `Json` field or a computed field.
+        has_strict_parts: Whether a field or a model asks for strict validation.
     """
 
     kinds: frozenset[str]
@@ -44,6 +45,7 @@ class Traits:
     may_repeat_keys: bool
     lost_key_mark: bytes
     may_be_unreadable: bool
+    has_strict_parts: bool
 
 
 def traits_of(schema: Mapping[str, Any]) -> Traits:
@@ -81,6 +83,7 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
         may_be_unreadable="json" in kinds
         or "computed-field" in kinds
         and (("extra_fields_behavior", "forbid") in options or any("extras_schema" in part for part, _ in parts)),
+        has_strict_parts=any(part.get("strict") or part.get("config", {}).get("strict") for part, _ in parts),
     )
 
 
