@@ -26,6 +26,7 @@ from msgspec import Struct
 
 from palm.errors import HarnessError
 from palm.ports import host
+from palm.sim.shipped_frames import varies_between_runs
 from palm.sim.user_code.user_files import describe_error
 
 T = TypeVar("T")
@@ -42,7 +43,6 @@ Short simulations leave their garbage in the oldest generation, which is expensi
 """
 _SOURCE_LOCATION = re.compile(rb'\.py"?, line \d')
 _COMMA = ord(",")  # searching for one byte is several times as fast as searching for a string
-_HEADER_BYTES = 256  # enough to include a frame's route or type
 _MAX_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
 
@@ -82,10 +82,7 @@ class Trace:
         """Add a network event to the hash. The event records that the bytes in `parts` were sent from `src` to `dst` at
         the current time. The argument `fate` is the outcome of sending those bytes.
         """
-        data = b"".join(parts)
-        # A shipped job sends the run's temporary folder and real modification times, which differ between runs.
-        if data.find(b"._shipped", 0, _HEADER_BYTES) >= 0 or data.find(b"\xaafile reply", 0, _HEADER_BYTES) >= 0:
-            data = b""
+        data = b"" if varies_between_runs(parts) else b"".join(parts)
         # A traceback names files by their absolute paths, which must not make the hash differ between checkouts.
         content = b"" if _COMMA in data and b", line " in data and _SOURCE_LOCATION.search(data) else data
         # Hash the sizes too, so that different splits of the same bytes have different hashes.
