@@ -19,7 +19,7 @@ from palm.direct.client.sender import SplitSender
 from palm.direct.client.served_sink import ServedSink
 from palm.direct.client.served_source import ServedSource
 from palm.direct.messages import Answer, Place
-from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, version_of
+from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable, version_of
 from palm.wire.monitoring import encode_file_message
 from palm.wire.shipping import FileCall, FileName, Read, Stat, Write
 from tests.connectors.direct_servers import Shop
@@ -95,6 +95,26 @@ def test_file_with_a_gap_cannot_be_committed_or_completed_later(grant):
     for name in NEW, COMMITTED:
         with pytest.raises(ConnectorError, match="has not arrived"):
             grant.sync(Answer(files=[WrittenFile(0, name, "id")]))
+
+
+def test_every_file_of_an_answer_is_synced_before_its_directory(tmp_path, monkeypatch):
+    sinks = []
+    for folder in "first", "second":
+        (tmp_path / folder / SCRATCH).mkdir(parents=True)
+        (tmp_path / folder / SCRATCH / "opened").touch()
+        sinks.append(ServedSink(Location(f"{tmp_path}/{folder}/{{id}}.csv", {}, is_output=True), SCRATCH))
+    grant = Grant(SimpleNamespace(split=InputSplit(), slices=[]), ServedSource(Location(str(tmp_path), {})), sinks)
+    names = [f"{digit * 24}.attempt" for digit in "123456"]
+    files = [WrittenFile(index % 2, name, "id") for index, name in enumerate(names[:4])]
+    table = WrittenTable("id", [Slice(name, 0, 3, b"") for name in names[4:]])
+    for sink, name in zip([0, 1, 0, 1, 0, 0], names, strict=True):
+        assert not grant.perform(Write(FileName(sink, f"{SCRATCH}/{name}".encode()), 0, b"new", True)).error
+    synced = {sink.location: [] for sink in sinks}
+    monkeypatch.setattr(Location, "sync", lambda location, name: synced[location].append(name.rpartition("/")[2]))
+
+    grant.sync(Answer(files=files, tables=[table]))
+
+    assert list(synced.values()) == [[names[0], names[2], *names[4:], SCRATCH], [names[1], names[3], SCRATCH]]
 
 
 def change_requests(patch, change):
