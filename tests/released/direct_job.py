@@ -6,6 +6,7 @@ Every result names the process that computed it. Flag files in the folder `JOB_F
 - `held keys`: a worker finishes only `HELD_FROM` keys;
 - `large`: the tables of the map-reduce are so large that 0.7.0 merges them in two splits;
 - `repaired`: no order is refused;
+- `shipped`: the job is shipped, which needs 0.15.0;
 - `crash`: the client exits before it publishes a file.
 """
 
@@ -105,4 +106,5 @@ if __name__ == "__main__":
         sys.addaudithook(crash_before_publishing)
     with palm.Client(etcd, journal=str(folder / "journal.db")) as client:
         sinks = [palm.Files(folder / output) for output in outputs]
-        client.run("job", palm.Files(folder / "in/*.csv"), "shop.run", into=sinks, direct=True)
+        direct = "shipped" if flag("shipped").exists() else True
+        client.run("job", palm.Files(folder / "in/*.csv"), "shop.run", into=sinks, direct=direct)

@@ -35,7 +35,9 @@ def note_of(id: int) -> str:
 class Job:
     """The files and processes of a direct job. A process is `old` for the release, or `new` for the working tree."""
 
-    def __init__(self, deployment: Cluster, client: Client, folder: Path, released: str) -> None:
+    def __init__(
+        self, deployment: Cluster, client: Client, folder: Path, released: str, rows_per_file: int = ROWS_PER_FILE
+    ) -> None:
         self.folder = folder
         self.named_jobs = client.named_jobs
         self.failed_places: list[str] = []
@@ -46,8 +48,8 @@ class Job:
         (folder / "old/palm").symlink_to(Path(released).with_name("palm"))
         self._client_scripts = {"old": shutil.copy(direct_job.__file__, folder / "old"), "new": direct_job.__file__}
         (folder / "in").mkdir()
-        for first in range(0, ROWS, ROWS_PER_FILE):
-            self._write_orders(f"{first}.csv", range(first, min(first + ROWS_PER_FILE, ROWS)))
+        for first in range(0, ROWS, rows_per_file):
+            self._write_orders(f"{first:04}.csv", range(first, min(first + rows_per_file, ROWS)))
 
     def _write_orders(self, name: str, ids: range) -> None:
         lines = ["id,note,cents"]
