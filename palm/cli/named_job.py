@@ -52,7 +52,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--shipped",
         action="store_const",
         const=True,
-        help="send the bytes of --in to the workers to parse, which is faster and needs no shared disk",
+        help="send the bytes of --in to the workers to parse, which is faster for large files and needs no shared disk",
     )
     group.add_argument(
         "--direct",

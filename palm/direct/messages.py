@@ -96,18 +96,20 @@ class Place(Struct, frozen=True):
     has_buckets: bool = False
 
 
-class Shipping(Struct, frozen=True, kw_only=True):
+class Shipping(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Tells a worker how to use a split's files through the client.
 
     Attributes:
         token: The secret for its `FileCall`s.
         window_bytes: The most bytes that it may have in transit in each direction.
+        takes_groups: Whether it may send a `Group`. Workers of 0.15.0 ignore this, and its clients never set it.
     """
 
     token: bytes
     source: Place
     sinks: list[Place]
     window_bytes: int
+    takes_groups: bool = False
 
 
 class SplitRequest(Struct, frozen=True, kw_only=True):

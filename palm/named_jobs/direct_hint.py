@@ -49,8 +49,9 @@ class DirectHint:
                 "busy client",
                 "",
                 "every row passes through this client, which limits the job's speed. A new job may be several times as "
-                'fast with direct="shipped" (or --shipped), which has the workers parse the files. With direct=True '
-                "(or --direct), they also open the files themselves: start them with `palm run --allow-files PATH`",
+                'fast with direct="shipped" (or --shipped), which has the workers parse the files, unless these are '
+                "tiny. With direct=True (or --direct), they also open the files themselves: start them with "
+                "`palm run --allow-files PATH`",
             )
 
     def _start_period(self) -> None:

@@ -16,6 +16,9 @@ MAX_PIECE_BYTES = 1 << 20
 MAX_CALLS = 32
 """The most calls that an attempt has in flight."""
 
+MAX_GROUP_OPERATIONS = 32
+"""The most operations in a `Group`. More would save little, and delay the first."""
+
 Unsigned = Annotated[int, Meta(ge=0)]
 
 
@@ -47,7 +50,24 @@ class Write(Struct, tag="write"):
     is_last: bool
 
 
-Operation = Stat | Read | Write
+class Group(Struct, tag="group"):
+    """Operations that share a call, which costs more than reading a small file. Each succeeds or fails by itself.
+
+    Together they read at most `MAX_PIECE_BYTES`. A worker sends one only if `Shipping.takes_groups` is set.
+    """
+
+    operations: Annotated[list[Stat | Read], Meta(max_length=MAX_GROUP_OPERATIONS)]
+
+    def __post_init__(self) -> None:
+        if self.size_bytes > MAX_PIECE_BYTES:
+            raise ValueError(f"a group reads {self.size_bytes} bytes; the limit is {MAX_PIECE_BYTES}")
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(operation.size for operation in self.operations if isinstance(operation, Read))
+
+
+Operation = Stat | Read | Write | Group
 
 
 class FileCall(Struct, tag="file call"):
@@ -64,12 +84,13 @@ class FileCall(Struct, tag="file call"):
 
 
 class FileResult(Struct, omit_defaults=True):
-    """The result of an operation. After `Stat`, `size` is None if the file does not exist."""
+    """The result of an operation. After `Stat`, `size` is None if the file does not exist. A `Group` has `results`."""
 
     data: bytes = b""
     size: int | None = None
     etag: str = ""
     error: str = ""
+    results: list[FileResult] = []
 
 
 class FileReply(Struct, tag="file reply"):

@@ -20,8 +20,8 @@ from palm.direct.client.served_sink import ServedSink
 from palm.direct.client.served_source import ServedSource
 from palm.direct.messages import Answer, Place
 from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable, version_of
-from palm.wire.monitoring import encode_file_message
-from palm.wire.shipping import FileCall, FileName, Read, Stat, Write
+from palm.wire.monitoring import decode_monitoring, encode_file_message
+from palm.wire.shipping import MAX_GROUP_OPERATIONS, MAX_PIECE_BYTES, FileCall, FileName, Group, Read, Stat, Write
 from tests.connectors.direct_servers import Shop
 from tests.direct.test_direct_jobs import write_orders
 from tests.direct.test_shipped_jobs import bill, billed_ids
@@ -80,6 +80,29 @@ def test_client_allows_only_the_operations_of_the_split(grant, tmp_path):
     source = FileName(None, b"a.csv")
     assert allowed == [Stat(source), Read(source, 0, 9), Write(hidden(NEW), 0, b"new", True), Read(hidden(TABLE), 0, 9)]
     assert contents_of(tmp_path) == before | {tmp_path / "out" / SCRATCH / NEW: b"new"}
+
+
+def test_group_allows_only_what_its_operations_would_alone(grant):
+    files = [FileName(None, name) for name in (b"b.csv", b"a.csv", b"../secret")]
+    operations = [one for file in files for one in (Stat(file), Read(file, 0, 9))]
+    results = grant.perform(Group(operations)).results
+    assert results == list(map(grant.perform, operations))
+    assert [not result.error for result in results] == [False, False, True, True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("operations", "is_valid"),
+    [
+        ([Read(hidden(TABLE), 0, MAX_PIECE_BYTES // 2)] * 2, True),
+        ([Read(hidden(TABLE), 0, MAX_PIECE_BYTES // 2 + 1)] * 2, False),
+        ([Stat(hidden(TABLE))] * (MAX_GROUP_OPERATIONS + 1), False),
+        ([Write(hidden(NEW), 0, b"", True)], False),
+        ([Group([])], False),
+    ],
+)
+def test_group_cannot_make_the_client_hold_more_than_a_piece(operations, is_valid):
+    _, body = encode_file_message(FileCall(b"token", 0, {"type": "group", "operations": operations}))
+    assert (decode_monitoring(body) is not None) == is_valid
 
 
 def test_listed_file_that_becomes_a_link_is_not_served(grant, tmp_path):

@@ -27,6 +27,9 @@ IN_TRANSIT_BYTES = 32 << 20
 MAX_THREADS = 16
 """How many calls use the storage at once. A bucket needs several, because each request waits for a round trip."""
 
+MAX_UNGROUPED_FILES = 16
+"""A split with no more files gains little from groups. Nor does a remote source, whose requests must overlap."""
+
 
 class _Received(NamedTuple):
     peer: Peer
@@ -68,6 +71,7 @@ class FileServer:
             source=_place_of(self._source.location),
             sinks=[_place_of(sink.location) for sink in self._sinks],
             window_bytes=IN_TRANSIT_BYTES // max(1, workers),
+            takes_groups=self._source.location.is_local and len(request.split.ranges) > MAX_UNGROUPED_FILES,
         )
         targets = [replace(target, url=without_secrets(target.url)) for target in request.targets]
         return replace(request, shipping=shipping, url=without_secrets(request.url), targets=targets)

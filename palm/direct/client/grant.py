@@ -13,7 +13,7 @@ from palm.direct.client.served_source import ServedSource
 from palm.direct.messages import Answer, SplitRequest
 from palm.errors import ConnectorError
 from palm.named_jobs.records import escape_for_storage
-from palm.wire.shipping import FileName, FileResult, Operation, Read, Stat, Write
+from palm.wire.shipping import FileName, FileResult, Group, Operation, Read, Stat, Write
 
 _ATTEMPT_FILE = re.compile(r"[0-9a-f]{24}\.attempt")
 
@@ -35,6 +35,8 @@ class Grant:
 
     def perform(self, operation: Operation) -> FileResult:
         """Do an operation if it is allowed. Any error is part of the result."""
+        if isinstance(operation, Group):
+            return FileResult(results=list(map(self.perform, operation.operations)))
         try:
             return self._perform(operation)
         except Exception as error:  # every filesystem has its own exceptions
@@ -60,7 +62,7 @@ class Grant:
         for sink, names in names_by_sink.items():
             self._sinks[sink].sync(names)
 
-    def _perform(self, operation: Operation) -> FileResult:
+    def _perform(self, operation: Stat | Read | Write) -> FileResult:
         match operation:
             case Stat(file) if file in self._inputs:
                 return self._source.stat(self._inputs[file])

@@ -20,7 +20,7 @@ from palm.direct.worker.turn import SplitMessage
 from palm.direct.worker.worker import Worker
 from palm.ports.host import Signal, Timer
 from palm.wire.monitoring import encode_file_message
-from palm.wire.shipping import MAX_CALLS, FileCall, FileReply, FileResult, Operation, Read, Write
+from palm.wire.shipping import MAX_CALLS, FileCall, FileReply, FileResult, Group, Operation, Read, Write
 
 PROBE_INTERVAL_NS = 250_000_000
 
@@ -178,4 +178,6 @@ class FileChannel:
 def _size_of(operation: Operation) -> int:
     if isinstance(operation, Write):
         return len(operation.data)
+    if isinstance(operation, Group):
+        return operation.size_bytes
     return operation.size if isinstance(operation, Read) else 0

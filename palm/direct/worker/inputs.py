@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from typing import Hashable, Iterator
 
 import msgspec
@@ -24,6 +25,11 @@ from palm.direct.worker.small_files import SmallFiles, content_key
 from palm.direct.worker.worker import BucketAnswers, Worker
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
+
+CHECK_INTERVAL_S = 0.05
+"""Only files that end this soon after the last check wait for a group, so a slow function's are checked at once."""
+
+_Check = BackgroundCall[dict[str, FileInfo | None]]
 
 
 class SplitInput:
@@ -50,7 +56,9 @@ class SplitInput:
         self._answer = answer
         self._unchecked: FileRange | None = None
         """The range that is being read. Its file must be checked again afterwards."""
-        self._running_checks = deque[tuple[FileRange, BackgroundCall[FileInfo | None]]]()
+        self._next_check: list[FileRange] = []
+        self._checked_at = -inf
+        self._running_checks = deque[tuple[list[FileRange], _Check]]()
         step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
         known.is_directory.update(request.known_directories)
         self._location = access.locate_source(request.url, worker.cache, known.is_directory)
@@ -90,19 +98,37 @@ class SplitInput:
     def finish(self) -> None:
         """Call this once the answer has its rest. Raises JobChanged if a partly read file has changed."""
         self._check_unchanged()
+        self._start_check()
         self._finish_checks(keep=0)
         self._small_files.release(self._answer.rest)
 
     def _check_in_background(self, file_range: FileRange) -> None:
         """Check that a small file was complete. Waiting for each answer would take longer than reading the file."""
-        if self._location.has_growing_files:
-            check = BackgroundCall(partial(self._location.file_info, file_range.file))
-            self._running_checks.append((file_range, check))
+        if not self._location.has_growing_files:
+            return
+        self._next_check.append(file_range)
+        is_full = len(self._next_check) == self._location.max_group_files
+        if is_full or time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
+            self._start_check()
             self._finish_checks(keep=self._location.max_requests)
 
+    def _start_check(self) -> None:
+        ranges, self._next_check = self._next_check, []
+        if ranges:
+            check = BackgroundCall(partial(self._location.check_group, [file_range.file for file_range in ranges]))
+            self._running_checks.append((ranges, check))
+            self._checked_at = time.monotonic()
+
     def _finish_checks(self, keep: int) -> None:
-        while len(self._running_checks) > keep:
-            self._check_version(*self._running_checks.popleft())
+        """Wait for each check that is followed by those of at least `keep` files."""
+        later_files = sum(len(ranges) for ranges, _ in self._running_checks)
+        while self._running_checks:
+            later_files -= len(self._running_checks[0][0])
+            if later_files < keep:
+                return
+            ranges, check = self._running_checks.popleft()
+            for file_range in ranges:
+                self._check_version(file_range, check)
 
     def _add_header(self, header: CsvHeader | None) -> None:
         headers = self._answer.headers
@@ -168,9 +194,10 @@ class SplitInput:
     def _subject_for(self, file_range: FileRange) -> str:
         return f"{file_range.file} in {self._location.url} cannot be read"
 
-    def _check_version(self, file_range: FileRange, started: BackgroundCall[FileInfo | None] | None = None) -> FileInfo:
+    def _check_version(self, file_range: FileRange, started: _Check | None = None) -> FileInfo:
         self._step.begin(self._subject_for(file_range), "checking")
-        info = started.result() if started else self._location.file_info(file_range.file)
+        answers = started.result() if started else {}
+        info = answers[file_range.file] if file_range.file in answers else self._location.file_info(file_range.file)
         if info is not None and has_version(info, file_range.version):
             return info
         seen = "no" if info is None else "another"

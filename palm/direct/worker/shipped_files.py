@@ -9,7 +9,7 @@ import io
 import os
 from collections import deque
 from contextlib import contextmanager
-from typing import Any, Hashable, Iterator, Mapping
+from typing import Any, Hashable, Iterator, Mapping, Sequence
 
 from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.locations import FileInfo, Location
@@ -17,7 +17,7 @@ from palm.direct.messages import Place, Shipping
 from palm.direct.worker.file_channel import FileChannel, Transfer
 from palm.direct.worker.storage import InputLocation
 from palm.direct.worker.transfer_window import PIECES
-from palm.wire.shipping import FileName, Read, Stat, Write
+from palm.wire.shipping import MAX_GROUP_OPERATIONS, FileName, FileResult, Group, Read, Stat, Write
 
 MAX_OPEN_FILES = 16
 """How many files an attempt reads or writes at once."""
@@ -34,7 +34,8 @@ class ShippedFiles:
         self._shipping = shipping
 
     def locate_source(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> InputLocation:
-        return _ShippedSource(url, cache, _ClientStorage(self._channel, None, self._shipping.source))
+        storage = _ClientStorage(self._channel, None, self._shipping.source)
+        return _ShippedSource(url, cache, storage, takes_groups=self._shipping.takes_groups)
 
     def locate_sink(self, index: int, url: str) -> Location:
         return _ShippedSink(url, _ClientStorage(self._channel, index, self._shipping.sinks[index]))
@@ -83,17 +84,59 @@ class _ShippedLocation(Location):
 
 
 class _ShippedSource(_ShippedLocation, InputLocation):
-    def __init__(self, url: str, cache: BlockCache, storage: _ClientStorage) -> None:
+    def __init__(self, url: str, cache: BlockCache, storage: _ClientStorage, *, takes_groups: bool) -> None:
         self.fs = storage
+        self.max_group_files = MAX_GROUP_OPERATIONS if takes_groups else 1
         self.has_growing_files = not storage.place.has_buckets
         super().__init__(url, cache, {})
 
     def file_info(self, name: str) -> FileInfo | None:
-        result = self.fs.channel.start(Stat(self.fs.file_named(name))).wait()
-        return None if result.size is None else FileInfo(name, result.size, 0, result.etag)
+        return _info_in(self.fs.channel.start(Stat(self.fs.file_named(name))).wait(), name)
+
+    def download_group(self, files: Sequence[FileInfo]) -> dict[str, bytes]:
+        if len(files) < 2:
+            return super().download_group(files)
+        piece_bytes = self.fs.channel.read_window.piece_bytes
+        pieces = [
+            (file.name, Read(self.fs.file_named(file.name), start, min(piece_bytes, size - start)))
+            for file in files
+            if (size := file.size)
+            for start in range(0, size, piece_bytes)
+        ]
+        transfers = [self.fs.channel.start(group) for group in _packed([read for _, read in pieces], piece_bytes)]
+        results = [result for transfer in transfers for result in transfer.wait().results]
+        contents = {file.name: b"" for file in files}
+        for (name, _), result in zip(pieces, results, strict=True):
+            contents[name] += result.data
+        # A piece that has failed has no data.
+        return {file.name: contents[file.name] for file in files if len(contents[file.name]) == file.size}
+
+    def check_group(self, names: Sequence[str]) -> dict[str, FileInfo | None]:
+        if len(names) < 2:
+            return super().check_group(names)
+        results = self.fs.channel.start(Group([Stat(self.fs.file_named(name)) for name in names])).wait().results
+        return {name: _info_in(result, name) for name, result in zip(names, results, strict=True) if not result.error}
 
     def _download(self, start: int, stop: int) -> bytes:
         return self.fs.cat_file(self.root + self._file.name, start, stop)
+
+
+def _info_in(result: FileResult, name: str) -> FileInfo | None:
+    return None if result.size is None else FileInfo(name, result.size, 0, result.etag)
+
+
+def _packed(reads: Sequence[Read], max_bytes: int) -> Iterator[Group]:
+    """Divide reads of at most `max_bytes` each into groups of at most that size, in order."""
+    group: list[Stat | Read] = []
+    group_bytes = 0
+    for read in reads:
+        if group_bytes + read.size > max_bytes or len(group) == MAX_GROUP_OPERATIONS:
+            yield Group(group)
+            group, group_bytes = [], 0
+        group.append(read)
+        group_bytes += read.size
+    if group:
+        yield Group(group)
 
 
 class _ShippedSink(_ShippedLocation):

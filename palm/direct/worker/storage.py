@@ -8,11 +8,11 @@ from __future__ import annotations
 import io
 import time
 from contextlib import contextmanager, suppress
-from typing import Any, Callable, Hashable, Iterator
+from typing import Any, Callable, Hashable, Iterator, Sequence
 from weakref import WeakSet
 
 from palm.connectors.files.storage.block_cache import BLOCK_BYTES, BlockCache
-from palm.connectors.files.storage.downloads import open_version
+from palm.connectors.files.storage.downloads import download, open_version
 from palm.connectors.files.storage.locations import CachedFile, FileInfo, Location, error_text, is_chained
 
 MAX_READ_AHEAD_BLOCKS = 256
@@ -37,6 +37,9 @@ class InputLocation(Location):
     has_growing_files = False
     """Whether a file that was downloaded whole may have been incomplete. An object in a bucket never is."""
 
+    max_group_files = 1
+    """How many files to pass to `download_group` and `check_group` at once."""
+
     def __init__(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> None:
         super().__init__(url, {}, known_directories=known_directories)
         self._cache = cache
@@ -55,6 +58,14 @@ class InputLocation(Location):
 
     def shared_file(self) -> CachedFile:
         return CachedFile(self._file, self._cache, self._key)
+
+    def download_group(self, files: Sequence[FileInfo]) -> dict[str, bytes]:
+        """Return the listed versions of whole files by name. It may leave out one that fails, instead of raising."""
+        return {file.name: download(self, file, 0, file.size or 0) for file in files}
+
+    def check_group(self, names: Sequence[str]) -> dict[str, FileInfo | None]:
+        """Return the `file_info` for each name. It may leave out one that fails, instead of raising."""
+        return {name: self.file_info(name) for name in names}
 
     def _is_input_directory(self, path: str) -> bool:
         """Ask the bucket even about a known path if the filesystem is new, so that its first request runs alone.

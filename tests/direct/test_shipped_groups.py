@@ -1,0 +1,143 @@
+"""The small files of a shipped split share their calls, and are still read and checked one by one."""
+
+from __future__ import annotations
+
+import os
+import zipfile
+from random import Random
+
+import pytest
+
+from palm import ConnectorError, JobChanged
+from palm.direct.client.file_server import FileServer
+from palm.direct.client.served_source import ServedSource
+from palm.sim.draws import Fixed
+from palm.sim.rules import Link
+from palm.testing import Simulation
+from palm.wire.shipping import Group, Read, Stat
+from tests.connectors.direct_servers import Shop
+from tests.direct.test_shipped_jobs import Copier, before_each_operation, bill, billed_ids, copy_files
+from tests.support.examples_from_seeds import random_examples
+
+FILES = 100
+
+
+def write(sim, number, ids):
+    (sim.folder / "in").mkdir(exist_ok=True)
+    rows = "".join(f"{id},ada,1,0.5,tea\n" for id in ids)
+    (sim.folder / f"in/{number:03}.csv").write_text(f"id,customer,quantity,price,note\n{rows}")
+
+
+@pytest.fixture
+def calls(sim, monkeypatch):
+    """The operation of each call that the client receives. Each input file has one row, whose id is its number."""
+    for number in range(FILES):
+        write(sim, number, [number])
+    received, on_call = [], FileServer._on_call
+
+    def observed(server, grant, peer, call):
+        received.append(call.operation)
+        on_call(server, grant, peer, call)
+
+    monkeypatch.setattr(FileServer, "_on_call", observed)
+    return received
+
+
+def test_small_files_need_few_calls_and_each_is_read_and_checked_once(sim, calls):
+    sim.serve(Shop, service_s=0.0001)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES)]
+    assert len(calls) < FILES / 5
+    operations = [one for call in calls for one in (call.operations if isinstance(call, Group) else [call])]
+    for kind in Read, Stat:
+        names = [operation.file.name for operation in operations if isinstance(operation, kind)]
+        assert sorted(names) == [b"%03d.csv" % number for number in range(FILES)]
+
+
+def test_files_of_a_remote_source_keep_their_own_calls(sim, calls):
+    with zipfile.ZipFile(sim.folder / "in.zip", "w") as archive:
+        for file in (sim.folder / "in").iterdir():
+            archive.write(file, file.name)
+    sim.serve(Shop)
+    bill(sim, source=f"zip://*.csv::{sim.folder}/in.zip")
+    assert billed_ids(sim) == [*range(FILES)]
+    assert not any(isinstance(call, Group) for call in calls)
+
+
+@pytest.mark.parametrize("service_s", [0.0001, 0.1])
+@pytest.mark.parametrize("number", [0, 31, 32, 50, FILES - 1])
+@pytest.mark.parametrize("kind", [Read, Stat])
+def test_file_that_grows_before_its_read_or_its_check_is_read_again(sim, calls, monkeypatch, kind, number, service_s):
+    new_ids = [FILES]
+
+    def grow_once(operation):
+        if isinstance(operation, kind) and operation.file.name == b"%03d.csv" % number and new_ids:
+            write(sim, number, [number, new_ids.pop()])
+
+    before_each_operation(monkeypatch, grow_once)
+    sim.serve(Shop, service_s=service_s)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES + 1)]
+
+
+@pytest.mark.parametrize("change", ["removed", "has kept changing"])
+def test_changed_file_in_a_group_stops_the_job(sim, calls, monkeypatch, change):
+    path = sim.folder / "in/050.csv"
+
+    def change_after_reading(operation):
+        if isinstance(operation, Stat) and operation.file.name == b"050.csv":
+            if change == "removed":
+                path.unlink(missing_ok=True)
+            else:
+                os.utime(path, (len(calls), len(calls)))
+
+    before_each_operation(monkeypatch, change_after_reading)
+    sim.serve(Shop, service_s=0.0001)
+    with pytest.raises(JobChanged, match=rf"050\.csv in .* {change}"):
+        bill(sim, source="in")
+    assert 50 not in billed_ids(sim)
+
+
+@pytest.mark.parametrize("method", ["read", "stat"])
+def test_error_of_the_storage_names_its_own_file(sim, calls, monkeypatch, method):
+    real = getattr(ServedSource, method)
+
+    def refuse_one(source, file, *arguments):
+        if file.file == "050.csv":
+            raise PermissionError("denied")
+        return real(source, file, *arguments)
+
+    monkeypatch.setattr(ServedSource, method, refuse_one)
+    sim.serve(Shop, service_s=0.0001)
+    with pytest.raises(ConnectorError, match=r"050\.csv in .* cannot be read: .*denied \(in the client\)"):
+        bill(sim, source="in")
+
+
+def test_slow_function_may_have_its_finished_files_removed(sim, calls):
+    """So the check of a file does not wait for a full group."""
+    sim.serve(Shop, service_s=0.1)
+    sim.when("handling", lambda _: (sim.folder / "in/005.csv").unlink(), nth=9)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES)]
+    assert sim.count("handling") == FILES
+
+
+@random_examples(4)
+def test_grouped_files_arrive_whole_if_frames_are_lost_repeated_and_reordered(seed):
+    rng, operations = Random(seed), []
+    with Simulation(seed=seed) as sim, pytest.MonkeyPatch.context() as patch:
+        before_each_operation(patch, operations.append)
+        sim.serve(Copier)
+        client = sim.client()
+        sim.link("client <-> copier[0]", Link(Fixed(5_000_000), loss=0.1, twice=0.1, shuffle=0.1))
+        sizes = [rng.choice([1, 100, 100, 4096, 16_384, rng.randrange(1, 40_000)]) for _ in range(90)]
+        copy_files(sim, [*sizes[:45], 300_000, *sizes[45:]], client)
+    assert any(isinstance(operation, Group) for operation in operations)
+
+
+def test_empty_files_in_a_group_have_no_rows(sim, calls):
+    for number in range(20, 70):
+        (sim.folder / f"in/{number:03}.csv").write_text("")
+    sim.serve(Shop)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(20), *range(70, FILES)]
