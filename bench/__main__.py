@@ -21,7 +21,7 @@ SUBJECTS = {
     "files": (
         *("everyday", "model_rows", "csv_job", "file_memory", "file_convert", "file_totals"),
         *("direct_one_file", "direct_keys", "direct_scale", "direct_slow", "file_night"),
-        *("file_partitions", "partition_memory", "float_lists", "shipped_limits"),
+        *("file_partitions", "partition_memory", "float_lists", "shipped_limits", "shipped_small"),
     ),
     "tables": ("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames"),
     "buckets": ("direct_reads", "bucket_jobs", "bucket_tables", "bucket_memory"),

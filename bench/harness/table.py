@@ -54,6 +54,7 @@ ROWS = {
     "shipped_large_client": Row("shipped_limits", "Client's peak, ten million"),
     "shipped_worker": Row("shipped_limits", "Worker's peak, a million rows"),
     "shipped_large_worker": Row("shipped_limits", "Worker's peak, ten million"),
+    "shipped_small": Row("shipped_small", "2,000 CSV files of 20 rows, shipped"),
     "model_rows": Row("model_rows", "The job with pydantic models on 200,000 rows"),
     "file_totals": Row("file_totals", "Totals of two million CSV rows for 10,000 keys, without `direct`"),
     "file_partitions_files": Row("file_partitions", "Output of those rows in 100 partitions, direct"),
