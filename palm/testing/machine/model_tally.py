@@ -98,13 +98,13 @@ class ModelTally:
         made = self.succeeded.union(self.last_errors)
         return {name: reason for name, reason in self.left_out.items() if name not in made}
 
-    def weaknesses(self) -> Iterator[str]:
+    def warn_if_weak(self) -> None:
+        for text in self._weaknesses():
+            warnings.warn(text, WeakTestWarning, stacklevel=2)
+
+    def _weaknesses(self) -> Iterator[str]:
         for name, error in (self.left_out | self.last_errors).items():
             if name not in self.succeeded:
                 yield f"{name} never succeeded, so its results were not checked: {error}"
         if self.undecided.total() > self.examples / 2:
             yield f"most histories were not checked, because they are ones that {self.undecided.most_common()[0][0]}"
-
-    def warn_if_weak(self) -> None:
-        for text in self.weaknesses():
-            warnings.warn(text, WeakTestWarning, stacklevel=2)

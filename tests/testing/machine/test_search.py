@@ -26,7 +26,7 @@ from hypothesis.stateful import rule
 import palm
 from palm.testing import ModelMachine, notes, result_of
 from palm.testing.machine.earlier_results import Result
-from palm.testing.machine.search import driver, progress
+from palm.testing.machine.search import progress
 from palm.testing.machine.search.fault_plans import with_distinct_ids
 from palm.testing.machine.search.samples import sample
 from palm.testing.machine.search.saved_steps import SavedSteps
@@ -486,24 +486,18 @@ def test_sweep_makes_at_most_two_runs_for_each_example_and_says_what_it_left_out
     assert tried > 0 and tried + left == planned
 
 
-@pytest.mark.parametrize(
-    ("min_faults", "max_examples", "palm_sweep", "examples"),
-    [(2, 6, True, 3), (99, 6, True, 6), (2, 5, True, 5), (2, 6, False, 6)],
-)
-def test_large_sweep_replaces_half_of_the_default_examples(monkeypatch, min_faults, max_examples, palm_sweep, examples):
-    monkeypatch.setattr(driver, "DEFAULT_EXAMPLES", 6)
-    monkeypatch.setattr(driver, "MIN_FAULTS", min_faults)
-    machine = machine_with(repeats={"write"}, palm_sweep=palm_sweep, faults=["delay"])
-    assert f" in {examples} examples" in search(machine, max_examples=max_examples, stateful_step_count=1)
+def test_default_settings_run_every_example_before_a_large_sweep(monkeypatch):
+    """A bug may need the arguments of any example, so the sweep must not take the place of one."""
+    examples = []
 
+    def run_sweep(sweep):
+        sweep.planned = 1000
+        examples.append(len(histories))
 
-def test_sweep_replaces_no_examples_if_it_cannot_mix_their_payloads(monkeypatch):
-    monkeypatch.setattr(driver, "DEFAULT_EXAMPLES", 6)
-    monkeypatch.setattr(driver, "MIN_FAULTS", 1)
-    calls = {"write": st.fixed_dictionaries({"value": st.shared(st.integers(0, 9))}), "read": st.just({})}
-    machine = machine_with(calls=calls, repeats={"write"}, faults=["kill"])
-    summary = search(machine, max_examples=6, stateful_step_count=1)
-    assert " in 6 examples" in summary and re.search(r"tried [1-9]", summary)
+    monkeypatch.setattr(Sweep, "run", run_sweep)
+    machine, histories = counting_machine(faults=["delay"], instances=1)
+    summary = search(machine, max_examples=100, stateful_step_count=1)
+    assert examples == [100] and " in 100 examples" in summary
 
 
 @pytest.mark.parametrize(

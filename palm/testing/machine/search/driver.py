@@ -31,11 +31,6 @@ from palm.testing.machine.search.steps import (
 from palm.testing.machine.search.sweep import FAULT_KINDS, Sweep
 from palm.testing.recorder import Recording
 
-DEFAULT_EXAMPLES = 100
-"""Hypothesis's default for `max_examples`. With it, the sweep takes the place of half of the examples."""
-MIN_FAULTS = 20
-"""A sweep with fewer faults is too small to take their place."""
-
 
 class Search:
     """One run of a machine's `TestCase`."""
@@ -56,12 +51,10 @@ class Search:
         self._saved: SavedSteps | None = None
         if self._can_replay and options.database is not None and not ignores_database(machine):
             self._saved = SavedSteps(options.database, machine, self._samples)
-        self._reserve: list[list[Step]] = []
-        """The second half of the examples. Another run of Hypothesis with the same seed would repeat the first."""
 
     def run(self) -> None:
         __tracebackhide__ = True
-        failure = self._reuse() or self._run_examples() or self._run_sweep() or self._run_reserve()
+        failure = self._reuse() or self._run_examples() or self._run_sweep()
         if failure is not None:
             self._report(failure)
         for name, reason in self._tally.never_made().items():
@@ -92,14 +85,10 @@ class Search:
 
     def _run_examples(self) -> Failure | None:
         __tracebackhide__ = True
-        has_reserve = self._sweep is not None and self._options.max_examples == DEFAULT_EXAMPLES
         failures: list[Failure] = []
 
         def test(state: Machine, steps: list[Step]) -> None:
             __tracebackhide__ = True
-            if has_reserve and self._tally.examples >= DEFAULT_EXAMPLES // 2 and not failures:
-                self._reserve.append(steps)
-                return
             outcome = run_steps(state, steps)
             if isinstance(outcome, Failure):
                 if not failures and Phase.shrink in settings().phases:
@@ -140,21 +129,6 @@ class Search:
         if isinstance(outcome, Passed):
             self._tally.add_findings(outcome)
         return outcome
-
-    def _run_reserve(self) -> Failure | None:
-        if self._sweep is None or not self._reserve:
-            return None
-        is_thorough = self._sweep.planned >= MIN_FAULTS and all(one.can_mix for one in self._samples.values())
-        # A warning fails some projects' tests, so it must not be due to the missing examples.
-        if is_thorough and not any(self._tally.weaknesses()):
-            return None
-        for steps in self._reserve:
-            outcome = replay(self._machine, steps)
-            if isinstance(outcome, Failure):
-                return outcome
-            if outcome is not None:
-                self._count(steps, outcome)
-        return self._run_sweep()
 
     def _report(self, first: Failure) -> NoReturn:
         __tracebackhide__ = True

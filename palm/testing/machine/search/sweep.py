@@ -76,7 +76,7 @@ class Sweep:
         self._learn_routes(example, payloads)
 
     def run(self) -> Failure | None:
-        """Try the faults that are new since the last call, until one fails or no runs are left."""
+        """Try the faults until one fails or no runs are left."""
         last_probe = (self._runs + self._max_runs + 1) // 2  # a server with very many paths must still get faults
         while self._runs < self._max_runs and (self._routes or self._queue):
             should_probe = self._routes and (self._runs < last_probe or not self._queue)
