@@ -1,4 +1,4 @@
-"""Turns a route into the steps of the sweep: first those of its probe, and then those of each fault."""
+"""Turns a sequence into the steps of the sweep: first those of its probe, and then those of each fault."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from palm.testing.machine.earlier_results import is_same_draw
 from palm.testing.machine.history import Call, key_of
 from palm.testing.machine.palm_machine import is_built_in
 from palm.testing.machine.planned_calls import PlannedCall
-from palm.testing.machine.search.paths import Route, Site, site_of, writes_of
+from palm.testing.machine.search.paths import CallSequence, Site, site_of, writes_of
 from palm.testing.machine.search.related_calls import RelatedCalls
 from palm.testing.machine.search.samples import MAX_CHARACTERS, Samples, uuids_in
 from palm.testing.machine.search.steps import Machine, Step, payloads_in
@@ -59,13 +59,13 @@ class FaultPlanner:
             if known is not None and len(known) < MAX_PAYLOADS and sum(map(len, known)) < MAX_CHARACTERS:
                 known.setdefault(key_of(payload), payload)
 
-    def can_follow(self, route: Route) -> bool:
-        """Whether a route repeats only free payloads. The final calls may repeat any to reach several instances."""
-        calls = [*route.calls, *route.refused]
-        # A final call that becomes part of the route needs another payload to end with. With several instances, the
+    def can_follow(self, sequence: CallSequence) -> bool:
+        """Whether a sequence repeats only free payloads. The final calls may repeat any to reach several instances."""
+        calls = [*sequence.calls, *sequence.refused]
+        # A final call that becomes part of the sequence needs another payload to end with. With several instances, the
         # final calls repeat theirs anyway, but only in a row, and a refused call is made before the one that it races.
-        cannot_repeat = calls if self._machine.instances == 1 else route.refused
-        if not all(self._payloads(call.function.name, route) for call in cannot_repeat if call.is_closing):
+        cannot_repeat = calls if self._machine.instances == 1 else sequence.refused
+        if not all(self._payloads(call.function.name, sequence) for call in cannot_repeat if call.is_closing):
             return False
         keys = [
             (call.function.name, key_of(call.payload))
@@ -74,15 +74,15 @@ class FaultPlanner:
         ]
         return len(keys) == len(set(keys))
 
-    def probe(self, route: Route) -> list[Step]:
-        return [_begin(route.planned, self._related_calls(route).closing)]
+    def probe(self, sequence: CallSequence) -> list[Step]:
+        return [_begin(sequence.planned, self._related_calls(sequence).closing)]
 
-    def faults(self, route: Route, now_s: float) -> Iterator[RankedSteps]:
+    def faults(self, sequence: CallSequence, now_s: float) -> Iterator[RankedSteps]:
         """Yield each fault for the last call of a probe, whose first step ended at `now_s`."""
-        target, related = route.calls[-1], self._related_calls(route)
-        rivals, successors = self._other_calls(route, related)
-        after_kill = self._calls_after_kill(target, route.planned[-1], successors)
-        begin = partial(_begin_with_fault, route, related.closing)
+        target, related = sequence.calls[-1], self._related_calls(sequence)
+        rivals, successors = self._other_calls(sequence, related)
+        after_kill = self._calls_after_kill(target, sequence.planned[-1], successors)
+        begin = partial(_begin_with_fault, sequence, related.closing)
         for site, (before, after) in _positions(target).items():
             extra = KNOWN_SITE if (target.function.name, site) in self.sites else 0
             self.sites.add((target.function.name, site))
@@ -96,21 +96,21 @@ class FaultPlanner:
                     yield LATE_WRITE + extra, [begin(("pause", PAUSE_S, before), call)]
             if "delay" in self._kinds:
                 for rank, call in rivals:
-                    yield rank + extra, self._race(route, related.closing, before, call, now_s)
+                    yield rank + extra, self._race(sequence, related.closing, before, call, now_s)
 
-    def races(self, route: Route, rival: PlannedCall, now_s: float) -> Iterator[RankedSteps]:
+    def races(self, sequence: CallSequence, rival: PlannedCall, now_s: float) -> Iterator[RankedSteps]:
         """Yield only the delays during which this call is made."""
-        closing = self._related_calls(route).closing
-        for before, _ in _positions(route.calls[-1]).values():
-            yield CONFLICTING_DELAY, self._race(route, closing, before, rival, now_s)
+        closing = self._related_calls(sequence).closing
+        for before, _ in _positions(sequence.calls[-1]).values():
+            yield CONFLICTING_DELAY, self._race(sequence, closing, before, rival, now_s)
 
     def _race(
-        self, route: Route, closing: dict[str, Any], position: int, rival: PlannedCall, now_s: float
+        self, sequence: CallSequence, closing: dict[str, Any], position: int, rival: PlannedCall, now_s: float
     ) -> list[Step]:
-        write, _ = route.calls[-1].moments[position]
+        write, _ = sequence.calls[-1].moments[position]
         wait, delay_s = self._overlap(write.at_ns / NANOSECONDS - now_s)
         return [
-            _begin_with_fault(route, closing, ("delay", delay_s, position)),
+            _begin_with_fault(sequence, closing, ("delay", delay_s, position)),
             *wait,
             ("make_calls", {"calls": [rival]}),
         ]
@@ -125,12 +125,12 @@ class FaultPlanner:
         return [("make_calls", {"calls": []})] * ceil(due_in_s / step_s), max(DELAY_S, MIN_OVERLAP_S + step_s)
 
     def _other_calls(
-        self, route: Route, related: RelatedCalls
+        self, sequence: CallSequence, related: RelatedCalls
     ) -> tuple[list[tuple[int, PlannedCall]], list[PlannedCall]]:
         """Return the ranked calls that another client makes during the last call, and those that follow it."""
         rivals, successors = list[tuple[int, PlannedCall]](), list[PlannedCall]()
         for name, closing in related.closing.items():
-            payloads = self._payloads(name, route)
+            payloads = self._payloads(name, sequence)
             if name not in self._free_payloads:
                 payloads = [payload for payload in payloads if not is_same_draw(payload, closing)]
             if not payloads and "delay" in self._kinds:
@@ -149,17 +149,17 @@ class FaultPlanner:
         retries = [(RETRY, retry)] if target.function.name in self._free_payloads else []
         return retries + [(WRITE_AFTER_KILL, call) for call in successors if repr(call) != repr(retry)]
 
-    def _related_calls(self, route: Route) -> RelatedCalls:
+    def _related_calls(self, sequence: CallSequence) -> RelatedCalls:
         # Each function has a final call, if need be with the payload of the example's own final call.
-        final = dict(reversed(route.payloads))
-        payloads = {name: self._payloads(name, route) or [final[name]] for name in self._machine.calls}
+        final = dict(reversed(sequence.payloads))
+        payloads = {name: self._payloads(name, sequence) or [final[name]] for name in self._machine.calls}
         ids = {name: samples.ids for name, samples in self._samples.items()}
-        return RelatedCalls(route.calls, route.model, payloads, ids, self._create_call)
+        return RelatedCalls(sequence.calls, sequence.model, payloads, ids, self._create_call)
 
-    def _payloads(self, function: str, route: Route) -> list[Any]:
-        """Return the payloads of a function that the strategies could have generated together with a route."""
-        own = [payload for name, payload in route.payloads if name == function]
-        used = [call.generated for call in (*route.calls, *route.refused) if call.function.name == function]
+    def _payloads(self, function: str, sequence: CallSequence) -> list[Any]:
+        """Return the payloads of a function that the strategies could have generated together with a sequence."""
+        own = [payload for name, payload in sequence.payloads if name == function]
+        used = [call.generated for call in (*sequence.calls, *sequence.refused) if call.function.name == function]
         if function in self._free_payloads:
             return [*self._free_payloads[function].values(), *used, *own]
         return [payload for payload in own if not any(is_same_draw(payload, other) for other in used)]
@@ -186,8 +186,8 @@ def _begin(calls: list[PlannedCall], closing: dict[str, Any]) -> Step:
     return "begin", {"seed": 0, "calls": calls, "closing": closing}
 
 
-def _begin_with_fault(route: Route, closing: dict[str, Any], fault: StepFault, *later: PlannedCall) -> Step:
-    *earlier, (client, function, payload, _) = route.planned
+def _begin_with_fault(sequence: CallSequence, closing: dict[str, Any], fault: StepFault, *later: PlannedCall) -> Step:
+    *earlier, (client, function, payload, _) = sequence.planned
     return _begin([*earlier, (client, function, payload, fault), *later], closing)
 
 

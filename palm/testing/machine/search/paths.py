@@ -33,7 +33,7 @@ class Path(NamedTuple):
     changes_model: bool
 
 
-class Route(NamedTuple):
+class CallSequence(NamedTuple):
     """Calls of which the last took some path.
 
     Attributes:
@@ -54,19 +54,19 @@ class Route(NamedTuple):
 
     @property
     def cost(self) -> tuple[bool, int]:
-        """A route without redeliveries and errors is the likeliest to reach its path again."""
+        """A sequence without redeliveries and errors is the likeliest to reach its path again."""
         return any(len(call.runs) != 1 or call.error for call in self.calls), len(self.calls)
 
-    def is_better_than(self, other: Route | None) -> bool:
-        """Among equal routes, that with the shortest payloads is the likeliest to share arguments with other calls."""
+    def is_better_than(self, other: CallSequence | None) -> bool:
+        """Among equal sequences, the shortest payloads are the likeliest to share arguments with other calls."""
         if other is None:
             return True
         if self.cost != other.cost:
             return self.cost < other.cost
-        own, others = (sum(len(key_of(call.payload)) for call in route.calls) for route in (self, other))
+        own, others = (sum(len(key_of(call.payload)) for call in sequence.calls) for sequence in (self, other))
         return own < others
 
-    def shortened(self) -> Route:
+    def shortened(self) -> CallSequence:
         return self._replace(calls=_fewest_calls(self.calls, self.model, self.refused))
 
 

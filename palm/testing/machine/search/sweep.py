@@ -4,8 +4,8 @@ A random fault seldom hits one step of a call that takes effect only once, such 
 takes the fewest calls that lead to each path through a function, and runs them without faults, to learn the positions
 of the writes. That run is a probe. It then runs the calls again with each fault.
 
-The shortest route to a sale has all seats free, and no race there can oversell. So the sweep also takes the route to
-each call that has caused a refusal, and lets the two calls race.
+The shortest way to a sale has all seats free, and no race there can oversell. So the sweep also takes the calls up to
+each one that has caused a refusal, and lets the two calls race.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from palm.testing.machine.earlier_results import pinned
 from palm.testing.machine.history import Call, key_of
 from palm.testing.machine.model_tally import Passed
 from palm.testing.machine.search.fault_plans import FaultPlanner, RankedSteps, with_distinct_ids
-from palm.testing.machine.search.paths import Path, Route, cause_of_refusal, paths_in, writes_of
+from palm.testing.machine.search.paths import Path, CallSequence, cause_of_refusal, paths_in, writes_of
 from palm.testing.machine.search.samples import NoIdsLeft, Samples
 from palm.testing.machine.search.steps import Failure, Machine, Outcome, Replay, Step, payloads_in
 from palm.testing.machine.tally import first_fault_ns, plural
@@ -58,13 +58,13 @@ class Sweep:
         self._planner = FaultPlanner(machine, samples)
         self._has_delays = "delay" in machine._palm_step_fault_kinds()
         self._max_runs = self._runs = self._undecided = 0
-        self._routes: dict[Path | _Limit, Route] = {}
-        """The shortest route to each goal that has not been probed yet."""
+        self._sequences: dict[Path | _Limit, CallSequence] = {}
+        """The shortest sequence to each goal that has not been probed yet."""
         self._done = set[Path | _Limit]()
         self._probes: dict[str, Passed | None] = {}
         self._reached = set[Path]()
         self._raced_repeats: list[list[str]] = []
-        """The functions on each route that has got its faults, and whose last call takes effect only once."""
+        """The functions on each sequence that has got its faults, and whose last call takes effect only once."""
         self._queue: list[RankedSteps] = []
         self._seen_lines: dict[tuple[str, SourceLine | None], None] = {}
 
@@ -73,13 +73,13 @@ class Sweep:
         self._max_runs += RUNS_PER_EXAMPLE
         payloads = payloads_in(steps)
         self._planner.learn(payloads)
-        self._learn_routes(example, payloads)
+        self._learn_sequences(example, payloads)
 
     def run(self) -> Failure | None:
         """Try the faults until one fails or no runs are left."""
         last_probe = (self._runs + self._max_runs + 1) // 2  # a server with very many paths must still get faults
-        while self._runs < self._max_runs and (self._routes or self._queue):
-            should_probe = self._routes and (self._runs < last_probe or not self._queue)
+        while self._runs < self._max_runs and (self._sequences or self._queue):
+            should_probe = self._sequences and (self._runs < last_probe or not self._queue)
             failure = self._probe_next_goal() if should_probe else self._try_next_fault()
             if failure is not None:
                 return failure
@@ -89,8 +89,8 @@ class Sweep:
         parts = [f"the sweep tried {self.tried:,} of {plural(self.planned, 'fault')} at commits and sends"]
         if not self._seen_lines:
             parts[0] += ", because no function made any that the simulator can see"
-        if self._runs == self._max_runs and (self._queue or self._routes):
-            paths = f" and {plural(len(self._routes), 'path')}" if self._routes else ""
+        if self._runs == self._max_runs and (self._queue or self._sequences):
+            paths = f" and {plural(len(self._sequences), 'path')}" if self._sequences else ""
             parts.append(
                 f"its limit of {self._max_runs:,} runs, of which {len(self._probes):,} only looked for paths, left out "
                 f"{plural(len(self._queue), 'fault')}{paths}, so raise max_examples"
@@ -103,7 +103,7 @@ class Sweep:
             parts.append(f"some delays lacked a call of {names}, whose payloads cannot be mixed between examples")
         swept = {(function, site.line) for function, site in self._planner.sites}
         lines = [location(line) or function for function, line in self._seen_lines if (function, line) not in swept]
-        if (lines := list(dict.fromkeys(lines))) and not self._routes:
+        if (lines := list(dict.fromkeys(lines))) and not self._sequences:
             more = f" and {len(lines) - MAX_SHOWN_LINES} more" if len(lines) > MAX_SHOWN_LINES else ""
             parts.append(
                 f"it had no fault for {', '.join(lines[:MAX_SHOWN_LINES])}{more}, which wrote only after a race, a "
@@ -123,7 +123,7 @@ class Sweep:
         """Whether the call has an answer, or an exception that needs no fault."""
         return call.error is None or self._definition.allows_error(call)
 
-    def _learn_routes(self, example: Passed, payloads: list[tuple[str, Any]]) -> None:
+    def _learn_sequences(self, example: Passed, payloads: list[tuple[str, Any]]) -> None:
         for call in example.history:
             lasting = [step for step in writes_of(call) if step.is_done and not step.is_uncommitted]
             self._seen_lines.update({(call.function.name, step.source): None for step in lasting})
@@ -131,68 +131,68 @@ class Sweep:
         for path, calls in paths_in(example.history, example.model):
             last = calls[-1]
             if path.sites and self._has_own_outcome(last):
-                self._offer(path, Route(calls, example.model, payloads))
+                self._offer(path, CallSequence(calls, example.model, payloads))
             is_refused = path.function in writers and not path.changes_model and last.error is None
             if not (is_refused and self._has_delays and len(calls) <= MAX_CALLS_TO_A_LIMIT):
                 continue
             if cause := cause_of_refusal(calls, example.model):
                 has_same_payload = key_of(cause[-1].payload) == key_of(last.payload)
                 limit = _Limit(cause[-1].function.name, path.function, path.refusal, has_same_payload)
-                self._offer(limit, Route(cause, example.model, payloads, (last,)))
+                self._offer(limit, CallSequence(cause, example.model, payloads, (last,)))
 
-    def _offer(self, goal: Path | _Limit, route: Route) -> None:
-        is_wanted = goal not in self._done and route.is_better_than(self._routes.get(goal))
-        if is_wanted and self._planner.can_follow(route):
-            self._routes[goal] = route
+    def _offer(self, goal: Path | _Limit, sequence: CallSequence) -> None:
+        is_wanted = goal not in self._done and sequence.is_better_than(self._sequences.get(goal))
+        if is_wanted and self._planner.can_follow(sequence):
+            self._sequences[goal] = sequence
 
     def _probe_next_goal(self) -> Failure | None:
         def priority(goal: Path | _Limit) -> tuple[object, ...]:
-            return not (isinstance(goal, Path) and goal.changes_model), self._routes[goal].cost
+            return not (isinstance(goal, Path) and goal.changes_model), self._sequences[goal].cost
 
-        goal = min(self._routes, key=priority)
-        whole = self._routes[goal]
+        goal = min(self._sequences, key=priority)
+        whole = self._sequences[goal]
         short = whole.shortened()
         if isinstance(goal, Path):
-            routes = [short, whole]  # the server may need calls that the model does not
+            sequences = [short, whole]  # the server may need calls that the model does not
         elif goal.has_same_payload and _functions_on(short) in self._raced_repeats:
-            routes = []  # that path already has this race
+            sequences = []  # that path already has this race
         else:
-            routes = [short]
-        for route in routes:
+            sequences = [short]
+        for sequence in sequences:
             if goal in self._done or self._runs == self._max_runs:
                 return None
-            if failure := self._probe(route):
+            if failure := self._probe(sequence):
                 return failure
         self._finish(goal)
         return None
 
     def _finish(self, goal: Path | _Limit) -> None:
         self._done.add(goal)
-        self._routes.pop(goal, None)
+        self._sequences.pop(goal, None)
 
-    def _probe(self, route: Route) -> Failure | None:
-        key = repr(route.planned)
+    def _probe(self, sequence: CallSequence) -> Failure | None:
+        key = repr(sequence.planned)
         if key not in self._probes:
-            outcome = self._run(self._planner.probe(route))
+            outcome = self._run(self._planner.probe(sequence))
             if isinstance(outcome, Failure):
                 return outcome
             self._probes[key] = outcome
             if outcome is not None:  # its final calls concern the same data, and so get one step further
-                self._learn_routes(outcome, route.payloads)
+                self._learn_sequences(outcome, sequence.payloads)
         if probe := self._probes[key]:
-            faults = self._plan_faults(route, probe)
+            faults = self._plan_faults(sequence, probe)
             self.planned += len(faults)
             self._queue = sorted(self._queue + faults, key=lambda fault: fault[0])
         return None
 
-    def _plan_faults(self, route: Route, probe: Passed) -> list[RankedSteps]:
+    def _plan_faults(self, sequence: CallSequence, probe: Passed) -> list[RankedSteps]:
         calls = [call for call in probe.history if not call.is_closing]
-        if len(calls) < len(route.calls) or not self._has_own_outcome(calls[-1]):
+        if len(calls) < len(sequence.calls) or not self._has_own_outcome(calls[-1]):
             return []
-        probed = route._replace(calls=calls, model=probe.model)
-        if route.refused:
-            [refused] = route.refused
-            rival = 1, refused.function.name, pinned(refused, route.calls[:-1]), None
+        probed = sequence._replace(calls=calls, model=probe.model)
+        if sequence.refused:
+            [refused] = sequence.refused
+            rival = 1, refused.function.name, pinned(refused, sequence.calls[:-1]), None
             return list(self._planner.races(probed, rival, probe.steps_ended_s))
         *_, (path, _) = paths_in(calls, probe.model)  # the original path may have needed a race or a fault
         if path in self._reached:
@@ -200,7 +200,7 @@ class Sweep:
         self._reached.add(path)
         after = probe.model.state_after(probe.model.start, *calls)
         if path.changes_model and probe.model.state_after(after, calls[-1].without_answer) == after:
-            self._raced_repeats.append(_functions_on(route))
+            self._raced_repeats.append(_functions_on(sequence))
         self._finish(path)
         return list(self._planner.faults(probed, probe.steps_ended_s))
 
@@ -216,5 +216,5 @@ class Sweep:
         return None
 
 
-def _functions_on(route: Route) -> list[str]:
-    return [call.function.name for call in route.calls]
+def _functions_on(sequence: CallSequence) -> list[str]:
+    return [call.function.name for call in sequence.calls]
