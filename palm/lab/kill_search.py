@@ -25,7 +25,7 @@ from palm.scenario.scenario import Scenario, parse
 from palm.sim.cluster import Cluster
 from palm.sim.history import History
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code.concurrency.callers import followed
+from palm.sim.places import following_places
 from palm.sim.user_code.effects import Effect, Phase
 
 RECOVERY_S = 300
@@ -188,7 +188,7 @@ class _Witness:
         self._cluster = cluster
         self._unfinished: dict[Effect, Location] = {}
         self._matches = 0
-        with followed():
+        with following_places():
             yield
 
     def on_script_begun(self) -> None:

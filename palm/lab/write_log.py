@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,8 +19,8 @@ from palm.runtime.user_code.process_context import ProcessContext
 from palm.scenario.run.services import has_text, instance_of
 from palm.server.nested import Nested
 from palm.sim.cluster import Cluster
-from palm.sim.services.postgres.server import shared_server
-from palm.sim.user_code.concurrency.callers import Callers, current_callers, current_thread_or_task, followed
+from palm.sim.places import Place, following_places, is_lasting_write, may_write, place_of
+from palm.sim.user_code.concurrency.callers import current_thread_or_task
 from palm.sim.user_code.effects import SQL_KINDS, Effect, Phase
 from palm.sim.user_code.unsupported.real_io import RealIO
 from palm.wire.store import read_request
@@ -30,19 +30,18 @@ _CALLS = "calls to other PALM functions"
 _NATIVE_WRITES = "writes that a library makes from C"
 
 _WORD = re.compile(r"\w+")
-_SQL_CALL = re.compile(r'\b(\w+)"?\s*\(')
 _METHOD_AND_HOST = re.compile(r"\w+( https?://[^/\s]+)?")
 _NO_CHANGE = re.compile(r"(raised|error|connection refused|no reply|0 rows|[45]\d\d)\b.*|([A-Z]+ )?(0 )?0|nil|\[\]")
 """The outcomes of writes that probably changed nothing. They only decide which of a line's writes gets the kill."""
 
 
 class Location(NamedTuple):
-    """The code that made a write. One line may have several operations, as `with open(...)` has."""
+    """The place of a write, and the values by which an `intercept` step can select it."""
 
     server: str
     function: str
     """The function of the message, or "" in hooks and background threads."""
-    callers: Callers
+    place: Place
     operation: str
     """The beginning of the effect's description, such as `COMMIT` or `POST https://bank`."""
 
@@ -77,17 +76,16 @@ class WriteLog:
         self._unfinished: dict[Effect, Write] = {}
         self._open_changes: set[object] = set()
         self._has_script_begun = False
-        self._is_writing_function = cache(lambda name: name in shared_server().writing_functions())
         cluster.world.observers.append(self._observe)
         cluster.on_context = lambda context: context.get_or_create(Nested, self._watched_client)
         real_io = RealIO()
         real_io.versions.folder = folder
-        with followed(), real_io:
+        with following_places(), real_io:
             yield
         if real_io.found or real_io.versions.find_changed():
             self.unreachable.add(_NATIVE_WRITES)
         for effect, write in self._unfinished.items():
-            if self._may_write(effect) and not effect.is_in_transaction:
+            if may_write(effect) and not effect.is_in_transaction:
                 self.writes.append(write)
 
     def on_script_begun(self) -> None:
@@ -115,7 +113,7 @@ class WriteLog:
         location, message = location_of(effect, server), effect.message
         # A library's decorator, such as `@atomic`, commits when none of the user's lines is running.
         is_in_library = not effect.is_journal and (message or effect.stack)
-        if location.operation and (location.callers or is_in_library):
+        if location.operation and (location.place.callers or is_in_library):
             attempt = message and (message.header.job, message.sequence, message.attempt)
             self._unfinished[effect] = Write(location, (effect.process, attempt), current_thread_or_task())
 
@@ -125,11 +123,11 @@ class WriteLog:
             self._descriptions[server].append(effect.description)
             position = len(self._descriptions[server])
         write = self._unfinished.pop(effect, None)
-        if write is None or not self._may_write(effect):
+        if write is None or not may_write(effect):
             return
         write.has_finished, write.position, write.at_ns = True, position, effect.process.kernel.now
         write.has_changes = not _NO_CHANGE.fullmatch(effect.outcome)
-        if effect.is_uncommitted:
+        if not is_lasting_write(effect):
             if write.has_changes and write.location.operation.upper() != "BEGIN":
                 self._open_changes.add(write.message)
             return
@@ -137,13 +135,6 @@ class WriteLog:
             write.has_changes &= write.message in self._open_changes
             self._open_changes.discard(write.message)
         self.writes.append(write)
-
-    def _may_write(self, effect: Effect) -> bool:
-        """Whether the effect is a write, or a query such as `SELECT add_credit(1)`."""
-        if effect.writes or effect.is_journal:
-            return effect.writes
-        names = (name.lower() for text, _ in effect.statements for name in _SQL_CALL.findall(text))
-        return any(map(self._is_writing_function, names))
 
     def _watched_client(self, context: ProcessContext) -> Nested:
         nested = Nested(context)
@@ -167,7 +158,6 @@ class WriteLog:
 
 
 def location_of(effect: Effect, server: str) -> Location:
-    """Return the location of an effect that is beginning in the running code."""
     function = "" if effect.message is None else effect.message.header.target.function
     operation = (_METHOD_AND_HOST if effect.kind == "http" else _WORD).search(effect.description)
-    return Location(server, function, current_callers(), operation[0] if operation else "")
+    return Location(server, function, place_of(effect), operation[0] if operation else "")

@@ -109,7 +109,7 @@ def test_each_write_gets_one_kill_just_after_it(pushes, tmp_path_factory):
     whole = list(range(len(lines)))
     file = write(tmp_path_factory.mktemp("shop"), *lines, check=f"return log != {whole} and str(log) or None")
     plan = plan_kills(load(file), 1)
-    assert [kill.location.callers[0].text for kill in plan.kills] == lines
+    assert [kill.location.place.callers[0].text for kill in plan.kills] == lines
     assert plan.baseline.trace_hash == run(load(file), 1).trace_hash and not plan.unreachable
     for index, kill in enumerate(plan.kills):
         outcome = try_kill(SweepTask(str(file), 1), kill)

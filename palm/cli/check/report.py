@@ -13,6 +13,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 from palm.cli.check.call_options import call_arguments
+from palm.sim.places import describe_places
 from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.findings.finding_text import advise_accepting, counted, describe_counts, describe_difference, wrapped
@@ -79,6 +80,8 @@ class Presentation:
             lines.append(f"note: {function}: not reached by calls made one at a time:")
             lines += [f"  {line.file}:{line.line}: {line.text}" for line in notes[:MAX_SHOWN_NOTES]]
             lines += [f"  ... and {len(notes) - MAX_SHOWN_NOTES} more"] * (len(notes) > MAX_SHOWN_NOTES)
+        if report.without_kill:
+            lines.append(f"note: no kill was tried after {describe_places(report.without_kill)}")
         lines += self._describe_saved_calls()
         if report.runs_left:
             lines.append(

@@ -80,7 +80,7 @@ class _Search:
     @property
     def lines(self) -> int:
         locations = [outcome.kill.location for outcome in self.tried]
-        return len({location.callers[-1:] or location for location in locations})
+        return len({location.place.callers[-1:] or location for location in locations})
 
     @property
     def missed(self) -> list[tuple[Location, str]]:
@@ -148,7 +148,7 @@ def _show_checks(outcome: KillOutcome) -> None:
         checks = [check for check in result.checks if check.verdict is not Verdict.HOLDS]
         print_checks(result.verdict, _title(outcome), checks)
         print_notes(result.notes)
-    for depth, line in enumerate(reversed(outcome.kill.location.callers) if outcome.has_happened else ()):
+    for depth, line in enumerate(reversed(outcome.kill.location.place.callers) if outcome.has_happened else ()):
         print_text(f"{'from' if depth else 'line'}    {_position(line)}: {line.text}")
 
 
@@ -185,7 +185,7 @@ def _title(outcome: KillOutcome) -> str:
 
 
 def _describe(location: Location) -> str:
-    line = f"at {_position(location.callers[-1])}" if location.callers else "by a library"
+    line = f"at {_position(location.place.callers[-1])}" if location.place.callers else "by a library"
     function = f"{location.server}.{location.function}" if location.function else location.server
     return f"{location.operation} {line} in {function}"
 
@@ -218,7 +218,7 @@ def _outcome_as_json(outcome: KillOutcome, file: Path | None) -> dict[str, Any]:
 
 
 def _location_as_json(location: Location) -> dict[str, Any]:
-    lines = [_position(line) for line in reversed(location.callers)]
+    lines = [_position(line) for line in reversed(location.place.callers)]
     return {
         "line": lines[0] if lines else None,
         "callers": lines[1:],

@@ -12,6 +12,7 @@ from itertools import count
 
 from palm.sim.draws import DrawKey, Uniform
 from palm.sim.services.cuts import Gate
+from palm.sim.services.postgres.writing_functions import calls_writing_function
 from palm.sim.services.service import Service, ServiceRequest
 from palm.sim.user_code import direct_writes, effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
@@ -105,7 +106,7 @@ class Connection:
                 direct_writes.note_sql(sql)
         if effect is not None:
             effect.statements, effect.is_in_transaction = request.statements, request.is_in_transaction
-            effect.stored = request.stored
+            effect.stored, effect.calls_writing_function = request.stored, calls_writing_function(effect)
         fault = None if effect is None else effect.fault
         if isinstance(fault, Refuse) or self.is_reset:
             self._reset()

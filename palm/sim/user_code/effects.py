@@ -22,6 +22,7 @@ from typing import Any, Literal, cast
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.process import Process as Process
+from palm.sim.user_code.concurrency.callers import Callers, inherited_callers
 from palm.sim.user_code.environment import current_environment, thread
 from palm.sim.user_code.origin import (
     Message,
@@ -119,6 +120,8 @@ class Effect:
         is_uncommitted: Whether the operation has committed nothing, and left a transaction open.
         is_journal: Whether the operation is one of PALM's own statements in its journal.
         stack: The lines of the user's code and of libraries that led to the operation, outermost first.
+        inherited_callers: The user's lines that gave the thread or task its work. Only a search follows them.
+        calls_writing_function: Whether a query names a volatile SQL function. Only a search looks that up.
         site: The responsible part of a web application, which reports name instead of `source`.
         stored: A hash of the keys and values, if the operation does nothing but store values in Redis.
         reply: The last part of a service's reply, as it was sent.
@@ -143,6 +146,8 @@ class Effect:
     stored: int | None = None
     reply: bytes = b""
     is_hidden: bool = False
+    inherited_callers: Callers = ()
+    calls_writing_function: bool = False
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
@@ -209,7 +214,7 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
         started.description = own_work
     if is_importing():  # asked last, because it walks the stack, and most of PALM's own work is not reported
         return None
-    started.stack = current_stack()
+    started.stack, started.inherited_callers = current_stack(), inherited_callers()
     if process.state.is_web:
         started.site = current_site()
     started.is_journal = kind == "journal" or (kind in SQL_KINDS and is_in_journal())

@@ -67,7 +67,7 @@ def explore(
         budget_s: The CPU time to spend on the test, in seconds, not counting set-up such as migrations. With
             Hypothesis's `@given`, this time is divided among the generated examples. If you give no budget, the test
             continues for up to 30 s in all, until each line that commits, writes a file or sends a request has had a
-            kill in some example.
+            kill in some example, and then each line that calls it.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
             `slow`, `refuse` and `lose-reply`. `crash` means `kill`, and `freeze` means `pause`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been

@@ -21,6 +21,7 @@ from palm.scenario.targets import InstanceOf
 from palm.sim.cluster import SimInstance
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends
+from palm.sim.places import command_of
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.model import CALL, SEND, START, STORE, Execution, Step
 from palm.sim.user_code import effects
@@ -62,7 +63,8 @@ class Hang(HarnessError):
 class Opportunity(NamedTuple):
     """A moment in a test run at which a fault could be injected.
 
-    The attribute `site` identifies the code location, and has the same value each time that code executes.
+    The search takes turns among the values of `site`, which is equal for all executions of one command at one
+    innermost line. Several places may share it.
     """
 
     step: Step
@@ -221,9 +223,8 @@ class Injector:
         point = self._planned.pop((step.kind, step.number, phase), None)
         if point is None:
             execution = step.execution
-            command = step.description.partition(" ")[0]  # one line can both INSERT and COMMIT
             code = is_in_client or (execution and _code_of(execution))
-            site = step.kind, phase, step.source, command, code
+            site = step.kind, phase, step.source, command_of(step), code
             self.opportunities.append(Opportunity(step, phase, site, is_in_client))
             return None
         if point.fault in ("kill", "duplicate") and not is_in_client and has_last_replica(self._sim, step.instance):

@@ -6,6 +6,7 @@ would spend its budget before the first commit or request had one.
 
 from __future__ import annotations
 
+from palm.sim.places import is_lasting_write
 from palm.sim.timeline.journal_operations import journal_operations
 from palm.sim.timeline.model import CALL, STORE, Step, Timeline
 from palm.sim.timeline.targets import targets_of
@@ -34,6 +35,10 @@ class Ranking:
         """Whether a fault is a kill after the user's commit or request. Each such line should get one."""
         return _is_kill_after(point) and _is_commit_or_request(step) and not self._is_palms_own(step)
 
+    def needs_kill(self, step: Step) -> bool:
+        """Whether a step is a lasting write of the user's. Each place with one should get a kill."""
+        return is_lasting_write(step) and not self._is_palms_own(step)
+
     def _is_palms_own(self, step: Step) -> bool:
         if step.is_journal:
             return step not in self._users_commits
@@ -48,6 +53,7 @@ def _is_kill_after(point: Point) -> bool:
 
 
 def _is_commit_or_request(step: Step) -> bool:
+    """Unlike the lasting writes, these include the requests that only read, and no query."""
     if step.kind in SQL_KINDS or step.kind == "file":
-        return step.writes and not step.is_uncommitted
+        return step.writes and is_lasting_write(step)
     return step.kind in REQUEST_KINDS or step.kind in (CALL, STORE)

@@ -4,7 +4,8 @@ An *injection point* is one kind of fault at one operation of a test run. Many i
 the same source line, and differ only in which message the server is handling. The search groups injection points by
 kind of fault and source line. It tries one injection point from every group before it tries a second point from any
 group. In this order, the search reaches every source line early, even if the test sends many messages. The points
-that `Ranking` puts last come after all of these rounds.
+that `Ranking` puts last come after all of these rounds. When the budget has ended, `PlaceKills` knows which places have
+had no kill.
 
 Some races need two changes of timing: one call must start late, and another must be held up until that one has ended.
 So each run that delays the start of a function is repeated with a longer delay in the calls that overtook it.
@@ -24,12 +25,14 @@ from math import inf
 from typing import NamedTuple
 
 from palm.core.application_errors import label_of
+from palm.sim.places import FunctionPlace, describe_places
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Execution, Step
 from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.injection.injector import MILLISECONDS, Opportunity
+from palm.testing.injection.place_kills import PlaceKills
 from palm.testing.injection.plan import LONG_FAULTS, REQUEST, REROUTE, Plan, Point, faults_at
 from palm.testing.injection.ranking import Ranking
 from palm.testing.injection.runner import Run
@@ -109,6 +112,8 @@ class Coverage:
     """The source lines that have a fault point, and for each whether a fault was injected there."""
     killed_lines: set[SourceLine] = field(default_factory=set)
     """The `killed_line` of each run so far, in any Hypothesis example."""
+    places: dict[FunctionPlace, bool] = field(default_factory=dict)
+    """The places of the lasting writes, and for each whether it has had a kill. Empty once a run has failed."""
     divergence: str = ""
     """The first step at which a run differed from the fault-free run before its own fault, if any did."""
     cpu_s: float = 0.0
@@ -131,10 +136,12 @@ class Coverage:
             text += f"; sent a request to another process in {self.reroutes_tried} of {self.reroutes} ways"
         if self.excused_runs:
             text += f"; excused {self.excused_runs} runs that passed once the test waited for a task's redelivery"
-        if not self.expected_errors:
-            return text
-        names = ", ".join(self.expected_errors)
-        return f"{text}; in {self.expected_errors.total()} runs the fault reached the caller as {names}"
+        if self.expected_errors:
+            names = ", ".join(self.expected_errors)
+            text += f"; in {self.expected_errors.total()} runs the fault reached the caller as {names}"
+        if missed := [place for place, is_killed in self.places.items() if not is_killed]:
+            text += f"; the budget ended before a kill after {describe_places(missed)}"
+        return text
 
 
 class Search:
@@ -169,6 +176,7 @@ class Search:
         self._pair_counts = Counter[Hashable]()
         self._fault_free: dict[int, list[Step]] = {}
         """The steps of the run without faults, for each seed."""
+        self.place_kills = PlaceKills(coverage.places)
         self._add_singles(baseline)
         for number in range(1, OTHER_SEEDS + 1):
             priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
@@ -202,12 +210,22 @@ class Search:
         heapify(self._singles)
         return first
 
+    def next_place_kill(self) -> Candidate | None:
+        """Return a kill for a place that has had none, or None if all have."""
+        return next((self._kills_at(place)[0] for place in self.place_kills.missing()), None)
+
+    def _kills_at(self, place: FunctionPlace) -> list[Candidate]:
+        plans = self.place_kills.plans_at(place)
+        return [Candidate(1, next(self._order), plan, PlaceGroup(place)) for plan in plans]
+
     def keep_only(self, group: Hashable) -> None:
         """Restrict the search to the given kind of fault at the given source line. This combination is already known to
         make the test fail.
         """
         wanted = group[0] if isinstance(group, PairGroup) else group
         self._singles = sorted(candidate for candidate in self._singles if candidate.group == wanted)
+        if isinstance(group, PlaceGroup):
+            self._singles = self._kills_at(group.place)
         self._tries_pairs = type(group) is PairGroup
 
     def keep_only_delays(self) -> None:
@@ -220,11 +238,13 @@ class Search:
         coverage.tried[candidate.group] += 1
         if candidate.killed_line is not None:
             coverage.killed_lines.add(candidate.killed_line)
+        self.place_kills.note_tried(candidate.plan)
         coverage.seeds_tried += faults == 0
         is_pair, is_complete = type(candidate.group) is PairGroup, 0 < faults == len(run.injected)
         is_reroute = faults == 1 and run.plan.points[0].fault == REROUTE
         coverage.reroutes_tried += is_complete and is_reroute
         coverage.points_tried += is_complete and not is_pair and not is_reroute
+        coverage.points = max(coverage.points, coverage.points_tried)  # only another seed may have reached the place
         coverage.pairs_tried += is_complete and is_pair
         coverage.lines.update((fault.step.source, True) for fault in run.injected if fault.step.source)
         divergence = _divergence(run, self._fault_free[run.plan.seed]) if faults else ""
@@ -252,6 +272,8 @@ class Search:
         """
         self._fault_free[run.plan.seed] = run.timeline.steps
         ranking = Ranking(run.timeline)
+        if "kill" in self._faults:
+            self.place_kills.add_writes(run, ranking)
         groups: dict[Hashable, list[_Choice]] = defaultdict(list)
         best_of_line: dict[SourceLine, tuple[float, Hashable]] = {}
         for opportunity in run.opportunities:
@@ -419,6 +441,12 @@ class Search:
 
     def _penalty(self, point: Point, step: Step, ranking: Ranking) -> int:
         return LAST_WEIGHT if self._ranks_last and ranking.is_last(point, step) else 0
+
+
+class PlaceGroup(NamedTuple):
+    """The kills after the writes at one place."""
+
+    place: FunctionPlace
 
 
 class PairGroup(NamedTuple):

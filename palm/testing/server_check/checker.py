@@ -13,6 +13,7 @@ from math import ceil
 from typing import NamedTuple
 
 from palm.errors import BadRequest
+from palm.sim.places import FunctionPlace, following_places
 from palm.sim.timeline.explain import Explanation, explain, location
 from palm.sim.timeline.model import RETURN, START, Step
 from palm.sim.user_code.effects import Phase
@@ -74,6 +75,7 @@ class ServerReport:
         examples: For each function that needs other arguments, a call for the user to complete.
         unreached: For each function with unreached code, those lines, by the id with which the user can accept them.
         notes: For each checked function, the branches and the writes of libraries that no call has reached.
+        without_kill: The places in the checked functions after whose lasting writes no kill was tried.
         is_complete: Whether every planned run fitted into the budget.
         runs_left: About how many required runs did not fit.
         budget_needed_s: About how much CPU time the required runs take in all, if some did not fit.
@@ -90,6 +92,7 @@ class ServerReport:
     examples: dict[str, Call] = field(default_factory=dict)
     unreached: dict[str, dict[str, SourceLine]] = field(default_factory=dict)
     notes: dict[str, list[SourceLine]] = field(default_factory=dict)
+    without_kill: list[FunctionPlace] = field(default_factory=list)
     runs: int = 0
     is_complete: bool = False
     runs_left: int = 0
@@ -127,6 +130,7 @@ class Checker:
         self._failed: list[ServerFinding] = []
         self._queue: list[_Turn] = []
         self._planned: set[tuple[Workload, bool]] = set()
+        self._is_killed: dict[FunctionPlace, bool] = {}
         gc.set_threshold(*GC_THRESHOLDS)
 
     def check(
@@ -139,7 +143,7 @@ class Checker:
         """Check the functions in `only`, or else all, with the example or generated calls, and with the saved calls."""
         trials, probing_runs = self._trials, 0
         self._prober = prober = Prober(trials, Catalog(trials.subject, examples, only), tuple(before), saved)
-        with suppress(OutOfBudget):
+        with suppress(OutOfBudget), following_places():
             while self._queue or not prober.is_finished:
                 if prober.is_finished or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
                     self._take_turn()
@@ -186,6 +190,8 @@ class Checker:
                 report.not_checked[function] = f"it is a task of {min(problems)}, which is not checked"
         if self._prober and not report.errors:
             report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
+            places = (place for name in report.checked for place in self._trials.evidence[name].places)
+            report.without_kill = [place for place in places if not self._is_killed.get(place)]
         # A function whose calls have all failed may work in a state that has yet to be tried.
         is_probing = self._prober is not None and not self._prober.is_finished
         needs_runs = any(is_probing or "the budget ended" in reason for reason in report.not_checked.values())
@@ -267,11 +273,9 @@ class Checker:
         for item in sorted(items, key=lambda item: (item.is_optional, item.rank)):
             if (item.workload, item.has_faults) not in self._planned:
                 self._planned.add((item.workload, item.has_faults))
-                self._enqueue(_Turn(item.is_optional, item.rank, len(self._planned), item, self._explore(item)))
-
-    def _enqueue(self, turn: _Turn) -> None:
-        if not (turn.is_optional and self._only_required):
-            heappush(self._queue, turn)
+                if not (item.is_optional and self._only_required):
+                    turn = _Turn(item.is_optional, item.rank, len(self._planned), item, self._explore(item))
+                    heappush(self._queue, turn)
 
     def _take_turn(self) -> None:
         turn = self._queue[0]  # it must still be waiting if the budget ends during its run
@@ -290,7 +294,7 @@ class Checker:
             delays_per_rank = ONE_INSTANCE_RUNS_PER_RANK if item.workload.shares_instance else DELAYS_PER_RANK
             priority = turn.priority + 1 / (FAULTS_PER_RANK if item.has_faults else delays_per_rank)
             is_optional = turn.is_optional or not required
-            self._enqueue(turn._replace(is_optional=is_optional, priority=priority, required_runs=required))
+            heappush(self._queue, turn._replace(is_optional=is_optional, priority=priority, required_runs=required))
 
     def _is_known_to_fail(self, item: Ranked) -> bool:
         """Whether the workload would only show a bug again. A race can hide in any workload with its functions."""
@@ -312,7 +316,8 @@ class Checker:
         faults = set(FAULTS) - {"delay"} if item.has_faults else {"delay"}
         run = trial.run if item.has_faults else _with_race_windows(trial.run, item.workload)
         # The weights decide which runs are required, and `Repeats` skips those that would show nothing new.
-        search, repeats = Search(run, Coverage(), faults, PAUSE_MS, pairs=False, ranks_last=False), Repeats()
+        search = Search(run, Coverage(places=self._is_killed), faults, PAUSE_MS, pairs=False, ranks_last=False)
+        repeats = Repeats()
         # The steps do not show what calls do in shared memory, and a replay has the time to try every timing.
         skips_nothing = item.workload.shares_instance or self._prober is None
         waiting: list[tuple[bool, Candidate]] = []
@@ -324,14 +329,22 @@ class Checker:
                 if found.plan.points and not any(point.overlaps for point in found.plan.points):
                     is_in_preamble = any(_is_at(found.plan.points[-1], step) for step in preambles)
                     waiting.append((is_in_preamble or not _is_required(item, found, run), found))
-            waiting = sorted(entry for entry in waiting if skips_nothing or not repeats.has(entry[1].plan))
+            skipped = set() if skips_nothing else {found.plan for _, found in waiting if repeats.has(found.plan)}
+            for plan in skipped:
+                search.place_kills.note_tried(plan)
+            waiting = sorted(entry for entry in waiting if entry[1].plan not in skipped)
+            if self._only_required:  # of the optional runs, keep only a kill for each place that has had none
+                kills = {search.place_kills.plans_at(place)[0] for place in search.place_kills.missing()}
+                waiting = [
+                    (is_optional, found) for is_optional, found in waiting if not is_optional or found.plan in kills
+                ]
             if not waiting:
                 break
             yield sum(not is_optional for is_optional, _ in waiting)
             _, candidate = waiting.pop(0)
             trial = self._check_run(item.workload, candidate.plan)
             search.record_run(candidate, trial.run)
-        if not item.has_faults:
+        if not item.has_faults and not self._only_required:
             yield 0
             self._check_run(item.workload, Plan(1))  # with random latencies
 

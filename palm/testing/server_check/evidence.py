@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from functools import cache
 
+from palm.sim.places import FunctionPlace, function_place_of, is_lasting_write
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.origin import SourceLine
@@ -22,6 +23,7 @@ class Evidence:
     Attributes:
         executed: The code that the calls have run, at any depth.
         has_written: Whether a call has changed any data.
+        places: The places of their lasting writes.
         idle_update: An UPDATE that has matched no row, if nothing else was written either.
         gaps: The reasons, other than unreached code, why some of what the calls do cannot be checked.
     """
@@ -29,6 +31,7 @@ class Evidence:
     def __init__(self) -> None:
         self.executed: Executed = {}
         self.gaps: list[str] = []
+        self.places: dict[FunctionPlace, None] = {}
         self._has_read = self.has_written = False
         self.idle_update: Step | None = None
         self._unreached = cache(lambda: unreached_writes(self.executed, in_handlers=not self.has_written))
@@ -41,6 +44,8 @@ class Evidence:
 
     def add_steps(self, steps: Iterable[Step]) -> None:
         for step in steps:
+            if step.is_done and is_lasting_write(step) and not step.is_journal:
+                self.places[function_place_of(step)] = None
             self._has_read = self._has_read or not step.writes
             has_succeeded = step.is_done and not step.outcome.startswith(("raised", "error"))
             if step.writes and has_succeeded and not self.has_written and is_about_data(step):

@@ -38,10 +38,10 @@ def is_traced(file: str) -> bool:
 
 
 def own_lines(step: Step) -> tuple[SourceLine | None, ...]:
-    """Return the place of a step, without the lines of frameworks, which differ between a first use and later ones."""
+    """Return the stack of a step, without the lines of frameworks, which differ between a first use and later ones."""
     return step.source, *(line for line in step.stack if not is_framework(line.file))
 
 
 def path_of(execution: Execution) -> Hashable:
-    """Return the places of a call's operations, which tell its branches apart."""
+    """Return the stacks of a call's operations, which tell its branches apart."""
     return frozenset(map(own_lines, execution.effects))

@@ -328,12 +328,12 @@ def is_task(execution: Execution) -> bool:
 
 
 def _rounds_in(executions: Sequence[Execution]) -> dict[Step, int]:
-    """Return for each write how often its call has already written at that place, up to the last round that counts."""
+    """Return for each write how often its call has written before with that stack, up to `LOOP_ROUNDS`."""
     rounds, counts = {}, Counter[Hashable]()
     for step in (step for execution in executions for step in execution.effects if step.writes):
-        place = step.execution, step.stack, step.kind
-        rounds[step] = min(counts[place], LOOP_ROUNDS - 1)
-        counts[place] += 1
+        loop = step.execution, step.stack, step.kind
+        rounds[step] = min(counts[loop], LOOP_ROUNDS - 1)
+        counts[loop] += 1
     return rounds
 
 

@@ -8,45 +8,59 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from traceback import walk_stack
+from queue import Queue
+from types import FrameType
+from typing import Any
+from weakref import WeakKeyDictionary
 
 from palm.sim.user_code.concurrency.stacks import getcurrent
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import is_user_file
 
 Callers = tuple[SourceLine, ...]
-"""Lines of the user's code, outermost first. Each occurs once, so that recursion makes no new chains."""
+"""Lines of the user's code, outermost first."""
 
 _SCHEDULERS = ("palm.sim.kernel", "palm.sim.host", "palm.sim.cluster")
 """The frames outside these modules' belong to another process, or to the program that runs the simulation."""
 
-_inherited: dict[object, Callers] | None = None
+_inherited: WeakKeyDictionary[Any, Callers] | None = None
+"""The keys are tasks and greenlets. A search has many runs, and must not keep those of all alive."""
 
 
 @contextmanager
 def followed() -> Iterator[None]:
     global _inherited
-    _inherited = {}
+    earlier, _inherited = _inherited, WeakKeyDictionary()
     try:
         yield
     finally:
-        _inherited = None
+        _inherited = earlier
 
 
 def current_callers() -> Callers:
     """Return the lines that gave the running thread or task its work, followed by those on its stack."""
     if _inherited is None:
         return ()
-    lines, inherited = [], _inherited.get(current_thread_or_task(), ())
-    for frame, number in walk_stack(sys._getframe()):
-        if frame.f_globals.get("__name__") in _SCHEDULERS:
-            inherited = ()
-            break
+    lines = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals.get("__name__") not in _SCHEDULERS:
         if is_user_file(frame.f_globals.get("__file__") or "<none>"):  # reading `f_code` calls the audit hooks
-            lines.append(SourceLine(frame.f_code.co_filename, number))
-    return tuple(reversed(dict.fromkeys([*lines, *reversed(inherited)])))
+            lines.append(SourceLine(frame.f_code.co_filename, frame.f_lineno))
+        frame = frame.f_back
+    inherited = inherited_callers() if frame is None else ()
+    return without_repeats([*inherited, *reversed(lines)]) if lines else inherited
+
+
+def inherited_callers() -> Callers:
+    """Return the lines that gave the running thread or task its work."""
+    return () if _inherited is None else _inherited.get(current_thread_or_task(), ())
+
+
+def without_repeats(lines: Sequence[SourceLine]) -> Callers:
+    """Keep only the innermost occurrence of each line, so that deeper recursion makes no new chains."""
+    return tuple(reversed(dict.fromkeys(reversed(lines))))
 
 
 def inherit(callers: Callers, task: object = None) -> None:
@@ -59,3 +73,18 @@ def current_thread_or_task() -> object:
     """Return the running task, or else the greenlet of the running thread."""
     task = None if asyncio._get_running_loop() is None else asyncio.current_task()
     return getcurrent() if task is None else task
+
+
+class WorkQueue(Queue[Any]):
+    """The queue of a worker thread, which inherits the callers of each item that it takes.
+
+    Not every `Queue` may do that: a thread that takes a connection from a pool still works for its own caller.
+    """
+
+    def _put(self, item: Any) -> None:
+        super()._put((item, current_callers()))
+
+    def _get(self) -> Any:
+        item, callers = super()._get()
+        inherit(callers)
+        return item

@@ -8,6 +8,7 @@ from copy import copy
 from dataclasses import replace
 from typing import NamedTuple
 
+from palm.sim.places import place_of
 from palm.sim.timeline.explain import all_steps, location
 from palm.sim.timeline.model import CALL, EVENT, RETURN, Step
 from palm.sim.user_code.sites import function_at
@@ -16,7 +17,6 @@ from palm.testing.findings.finding_text import describe_difference, wrapped
 from palm.testing.findings.outcomes import Difference
 from palm.testing.suite_check.replay.redaction import Redaction
 from palm.testing.suite_check.replay.verdicts import ERRORS
-from palm.testing.suite_check.reruns.calls import users_lines
 from palm.testing.suite_check.reruns.runs import Rerun
 from palm.testing.suite_check.results import SuiteFinding
 from palm.testing.suite_check.sends.model import GUESSED
@@ -90,7 +90,7 @@ def _describe_fault(run: Rerun, function: str, gap: Difference) -> str:
 
 def _cite(step: Step, function: str) -> str:
     """Name the function's own line, and also that of a helper which has made the step."""
-    lines = users_lines(step)
+    lines = place_of(step).callers
     if not lines or step.kind == RETURN:
         return location(step.source) or "a line of a library"
     name = function.rpartition(".")[2]

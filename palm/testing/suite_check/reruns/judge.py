@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from palm.sim.places import describe_places, function_place_of
 from palm.sim.timeline.model import RETURN, Step
 from palm.testing.findings.outcomes import Masks
 from palm.testing.injection.plan import Point
@@ -20,7 +21,7 @@ from palm.testing.suite_check.results import NotChecked, Result
 from palm.testing.suite_check.sends.model import GUESSED
 
 MAX_FAULTS = 12
-"""How many kills, and how many freezes, one call gets."""
+"""How many kills, and how many freezes, one call gets. As many kills may follow at the places that had none."""
 _UNTIL_THAWED_MS = 10**12
 """The rerun ends a freeze itself. A nearer end would remain as a timer, and keep idle time from being skipped."""
 
@@ -90,6 +91,10 @@ class RerunJudge:
         yield from ((step, _kill_after(step)) for step in kills[:MAX_FAULTS])
         for step in freezes[:MAX_FAULTS]:
             yield step, Point("pause", "before", step.kind, step.number, _UNTIL_THAWED_MS)
+        others = calls.writes_at_other_places(self._call, kills[:MAX_FAULTS])
+        if missed := describe_places(map(function_place_of, others[MAX_FAULTS:])):
+            self._result.gaps.append(f"no kill was tried after {missed}")
+        yield from ((step, _kill_after(step)) for step in others[:MAX_FAULTS])
 
     def _judge(self, run: Rerun, fault: Point) -> RerunVerdict | None:
         normal, start = self._normal, self._call.steps[0]

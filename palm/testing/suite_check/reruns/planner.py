@@ -5,19 +5,21 @@ from __future__ import annotations
 import gc
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import chain
 
 from palm.sim.cluster import ServerSpec
+from palm.sim.places import following_places
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.user_code.patching.patches import patched
 from palm.testing.injection.injector import MIN_HANG_CPU_S, Limits
 from palm.testing.injection.runner import GC_THRESHOLDS
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.ledger import Ledger
-from palm.testing.suite_check.reruns.calls import Calls, writes_of
+from palm.testing.suite_check.reruns.calls import Calls, writes_of, writing_queries_of
 from palm.testing.suite_check.reruns.judge import RerunJudge
 from palm.testing.suite_check.reruns.runs import RepeatableTest, Rerun, RerunSubject, Variant, outside_contact, rerun
 from palm.testing.suite_check.results import BUDGET_SPENT, NotChecked, Result
@@ -48,6 +50,8 @@ class Planner:
         self._ledger, self._budget_s = ledger, budget_s
         self._open: dict[Simulation, tuple[WatchedTest, int, Calls]] = {}
         self._planned: dict[RerunSubject, list[Result]] = {}
+        self._outlines: dict[str, str | None] = {}
+        """The outline of each kind of call, or None if only its queries write."""
         self._attempts = Counter[tuple[str, str]]()
         self._began_s = 0.0
 
@@ -55,7 +59,7 @@ class Planner:
     def watching(self, test: RepeatableTest) -> Iterator[WatchedTest]:
         """Watch a test's own run, with its fixtures. The caller sets `has_passed`."""
         self._watched = watched = WatchedTest(test)
-        with patched(Simulation, "palm_observer", self):
+        with patched(Simulation, "palm_observer", self), following_places():
             yield watched
         for sim, (_, _, calls) in self._open.items():
             if calls.messages:
@@ -97,8 +101,8 @@ class Planner:
         thresholds = gc.get_threshold()
         gc.set_threshold(*GC_THRESHOLDS)
         try:
-            for subject, results in () if is_interrupted else self._planned.items():
-                self._check_subject(subject, results)
+            if not is_interrupted:
+                self._check_planned()
         finally:
             gc.set_threshold(*thresholds)
             for result in (result for results in self._planned.values() for result in results):
@@ -113,7 +117,8 @@ class Planner:
         limits = Limits(MIN_HANG_CPU_S, longest_ns, run_ns, not sim.cluster.failed_starts(), holds_test=True)
         for kind, call in calls.first_of_each_kind().items():
             result = Result(test.name, [calls.name_of(call)], kind, is_function=True, reason=outside_contact(sim))
-            result.has_written = bool(writes_of(call) or result.reason)
+            self._outlines[kind] = calls.outline_of(call) if writes_of(call) else None
+            result.has_written = bool(writes_of(call) or writing_queries_of(call) or result.reason)
             result.gaps = [effect.text for effect in sim.real_io.found.values() if not effect.is_external]
             if call.outcome != "returned":
                 result.reason = "it made these writes only in a call that raised or did not end"
@@ -131,7 +136,17 @@ class Planner:
         else:
             self._planned.setdefault(subject, []).append(result)
 
-    def _check_subject(self, subject: RerunSubject, results: list[Result]) -> None:
+    def _check_planned(self) -> None:
+        """Check one kind of call for each outline first, so that their variants use only the rest of the budget."""
+        first_kinds: dict[str, str] = {}
+        for result in chain.from_iterable(self._planned.values()):
+            if (outline := self._outlines[result.request_kind]) is not None:
+                first_kinds.setdefault(outline, result.request_kind)
+        for kinds in (set(first_kinds.values()), self._outlines.keys()):
+            for subject, results in self._planned.items():
+                self._check_subject(subject, results, kinds)
+
+    def _check_subject(self, subject: RerunSubject, results: list[Result], kinds: Collection[str]) -> None:
         prepare = cache(subject.test.prepare)
 
         @cache
@@ -140,9 +155,10 @@ class Planner:
             gc.collect(1)
             return rerun(subject, prepare(), variant)
 
-        while results:
-            self._check_call(run, results[0])
-            del results[0]
+        with following_places():
+            for result in [result for result in results if result.request_kind in kinds]:
+                self._check_call(run, result)
+                results.remove(result)
 
     def _check_call(self, run: Callable[[Variant], Rerun], result: Result) -> None:
         claim = "reruns", result.request_kind
