@@ -44,6 +44,7 @@ class Definition:
         check_model(machine.model, calls)
         self._read_names("faults", machine.faults, dict.fromkeys([*FAULTS, *map(as_action, FAULTS)]))
         self.repeats = self._read_names("repeats", machine.repeats, calls)
+        self._delayed = machine.palm_delayed
         classes = machine.may_raise
         classes = [classes] if isinstance(classes, type | str) else classes
         self.may_raise = {kind if isinstance(kind, str) else full_name_of(kind) for kind in classes}
@@ -91,6 +92,10 @@ class Definition:
     def check_services(self, services: Collection[str]) -> None:
         if not services:
             raise BadRequest(f"{self._name}.faults has cut-service, but palm_setup has not declared any service")
+
+    def delayed_servers(self, servers: Collection[str]) -> set[str]:
+        """Return the names in `palm_delayed`, which must be among those of the running servers."""
+        return self._read_names("palm_delayed", self._delayed, servers)
 
     def _find_function(self, server: type, name: str) -> RemoteMethod:
         public = [other for other, _ in inspect.getmembers(server, callable) if not other.startswith("_")]

@@ -80,6 +80,8 @@ class ModelMachine(PalmMachine):
         palm_sweep: Whether `TestCase` tries faults at each commit and send after the random examples. Defaults to True.
         palm_at_most_once: If True, the functions in `calls` get the option `at_most_once` and no `retries`, so that
             PALM never runs one again for the same call.
+        palm_delayed: The names of servers that `palm_setup` starts and `server` calls. Their writes are slowed and
+            delayed like its own, so that their races show. They are never killed or frozen.
         palm_history: For `judge`, all calls in the order of their starts, including the final ones. Each is a named
             tuple of `function`, `payload` and `answer`, which is the result, an `ApplicationError` or a `LostAnswer`.
             Its `has_answer` is False for a `LostAnswer`, and its `has_result` is True only for a result.
@@ -113,6 +115,7 @@ class ModelMachine(PalmMachine):
     timeout_s: ClassVar[float] = 30.0  # longer than PALM's recovery from one fault, shorter than the longest delay
     palm_sweep: ClassVar[bool] = True
     palm_at_most_once: ClassVar[bool] = False
+    palm_delayed: ClassVar[Collection[str]] = ()
     palm_history: Sequence[PastCall] = ()
     durable = True  # no model survives the loss of its store
 
@@ -214,6 +217,7 @@ class ModelMachine(PalmMachine):
         if "cut-service" in self.faults:
             self.__definition.check_services(self._sim.services.names)
             self._sim.has_generated_cuts = True
+        self._palm_injector.delayed_servers = self.__definition.delayed_servers(self._sim.cluster.instances)
         self._palm_injector.slows_writes = True
         name, kind = self._sim.instance(self.names[0]).server, getattr(type(self).server, "kind", "")
         self.__callers = Callers(self._sim, name, kind, self._palm_injector, self.timeout_s, self.__definition)
@@ -288,8 +292,9 @@ class ModelMachine(PalmMachine):
         except AssertionError as error:
             error.add_note(describe_history(callers.history, sim.timeline))
             raise
+        caveats = _caveats(sim, self._palm_injector.undelayed_writers())
         self._palm_passed = Passed(
-            callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, _caveats(sim)
+            callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, caveats
         )
         if not self._palm_is_searched:
             self.__count(self._palm_passed)
@@ -364,9 +369,12 @@ def _own_steps(machine: type[ModelMachine]) -> list[str]:
     return [name for name in names if not is_built_in(getattr(machine, name))]
 
 
-def _caveats(sim: Simulation) -> dict[str, str]:
+def _caveats(sim: Simulation, undelayed_writers: Collection[str]) -> dict[str, str]:
     caveats = real_service_caveats(sim.real_io)
     for instance in sim.cluster.all_instances:
         if instance.refused is not None:  # the machine has restarted it, which would hide that
             caveats["failed start"] = f"{instance.name} failed to start: {instance.refused}"
+    for server in sorted(undelayed_writers):
+        advice = f"unless it is a fake, add {server!r} to palm_delayed"
+        caveats[f"undelayed {server}"] = f"the called server {server} wrote, but its races were not tested: {advice}"
     return caveats

@@ -81,6 +81,7 @@ class StepInjector(Injector):
     Attributes:
         runs: The executions on those instances, by the trace id of their message and their `server.function`.
         moments: The opportunities that a `StepFault` counts, by the trace id of their message.
+        delayed_servers: The other servers whose writes are slowed and delayed too. They get no other fault.
         slows_writes: Whether each function's first writes take `SLOW_WRITE_NS`, which does not count as a fault.
     """
 
@@ -88,11 +89,14 @@ class StepInjector(Injector):
         super().__init__(sim, Plan(0, ()), Limits(inf), None)
         self.runs = defaultdict[tuple[bytes, str], list[Execution]](list)
         self.moments = defaultdict[bytes, list[tuple[Step, Phase]]](list)
+        self.delayed_servers: Collection[str] = ()
         self.slows_writes = False
         self._slowed_writes = Counter[Execution]()
         self._instances = instances
+        self._tested_servers = {name.partition("[")[0] for name in instances}
         self._pending: dict[bytes | None, _Pending] = {}
         self._traces: dict[Execution, list[bytes]] = {}
+        self._undelayed: list[Execution] = []
 
     def arm(self, fault: StepFault, trace: bytes | None = None) -> None:
         """Inject a fault into the message with this trace id, at the latest when its function returns.
@@ -107,6 +111,11 @@ class StepInjector(Injector):
     def describe_injected(self) -> None:
         describe_faults(self.injected, self._sim.timeline)
 
+    def undelayed_writers(self) -> set[str]:
+        """Return the servers that have written on behalf of a call, and whose writes get no delays."""
+        steps = (step for execution in self._undelayed for step in execution.effects if step.kind != CALL)
+        return {step.server for step in steps if changes_data(step) or step.calls_writing_function}
+
     @property
     def last_end_ns(self) -> int:
         return max((fault.until_ns for fault in self.injected), default=0)
@@ -115,8 +124,10 @@ class StepInjector(Injector):
         return True
 
     def _on_step(self, step: Step, phase: Phase, effect: Effect) -> Fault | None:
-        if step.execution is None or step.instance not in self._instances:
+        if step.execution is None:
             return None
+        if step.instance not in self._instances:
+            return self._on_step_of_other_server(step, phase, effect)
         if step.kind == START and phase == "before":
             self._traces[step.execution] = _current_traces()
         traces = self._traces.get(step.execution, [])
@@ -135,6 +146,28 @@ class StepInjector(Injector):
         if fault.kind in ("cut", "cut-service"):
             self._cut(step, fault)
             return None
+        return self._inject_pending(fault, step, phase, effect)
+
+    def _on_step_of_other_server(self, step: Step, phase: Phase, effect: Effect) -> Fault | None:
+        assert step.execution is not None, "a function is running"
+        if step.server in self._tested_servers:  # an instance that a rule of the user's has added
+            return None
+        if step.kind == START and phase == "before":
+            self._traces[step.execution] = [trace for trace in _current_traces() if trace in self.moments]
+            if self._traces[step.execution] and step.server not in self.delayed_servers:
+                self._undelayed.append(step.execution)
+        may_write = step.writes or step.kind == "postgres"  # only a search recognizes a query that writes
+        if step.server not in self.delayed_servers or not may_write or step.outcome == STORE_NOT_READY:
+            return None
+        traces = self._traces.get(step.execution, [])
+        for trace in traces:
+            self.moments[trace].append((step, phase))
+        fault = self._take_due_fault(step, traces, only_delays=True)
+        if fault is None:
+            return self._slow_write(step, effect) if phase == "before" and self.slows_writes else None
+        return self._inject_pending(fault, step, phase, effect)
+
+    def _inject_pending(self, fault: _Pending, step: Step, phase: Phase, effect: Effect) -> Fault | None:
         self._sim.recording.has_faults_in_functions = True
         point = Point(fault.kind, phase, step.kind, step.number, round(fault.duration_s * 1000))
         return self._inject(point, step, effect, self._instance_of(step))
@@ -157,14 +190,16 @@ class StepInjector(Injector):
             return None
         return Delay(SLOW_WRITE_NS)
 
-    def _take_due_fault(self, step: Step, traces: list[bytes]) -> _Pending | None:
+    def _take_due_fault(self, step: Step, traces: list[bytes], *, only_delays: bool = False) -> _Pending | None:
+        """With `only_delays`, any other fault that is due waits for the next opportunity."""
         for trace in (*traces, None):
             if (fault := self._pending.get(trace)) is None:
                 continue
             is_last_opportunity = trace is not None and step.kind == RETURN
-            if fault.steps_left == 0 or is_last_opportunity:
+            is_due = fault.steps_left == 0 or is_last_opportunity
+            if is_due and (fault.kind == "delay" or not only_delays):
                 return self._pending.pop(trace)
-            fault.steps_left -= 1
+            fault.steps_left = max(0, fault.steps_left - 1)
         return None
 
 

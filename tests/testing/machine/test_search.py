@@ -461,7 +461,7 @@ def test_summary_names_the_lines_that_the_sweep_cannot_reach():
     steps = [("begin", {"seed": 0, "calls": [write(1, fault=("kill", 0, 0))], "closing": {"read": {}}})]
     sweep.learn(steps, replay(machine, steps))
     assert sweep.run() is None
-    assert re.search(r"tried 2 of 2 faults .*no fault for \S*test_search.py:\d+,", sweep.summary())
+    assert re.search(r"tried 2 of 2 faults .*no fault for \S*test_search.py:\d+ in retrying.write,", sweep.summary())
 
 
 # -- the budget and the summary ---------------------------------------------------------------------------------------

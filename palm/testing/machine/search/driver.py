@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from itertools import count
 from typing import NoReturn
 
 from hypothesis import Phase, settings
 
 from palm.errors import BadRequest
+from palm.sim.places import following_places
 from palm.testing import notes
 from palm.testing.machine.earlier_results import NoField
 from palm.testing.machine.hypothesis_internals import ignores_database
@@ -54,7 +56,8 @@ class Search:
 
     def run(self) -> None:
         __tracebackhide__ = True
-        failure = self._reuse() or self._run_examples() or self._run_sweep()
+        with nullcontext() if self._sweep is None else following_places():
+            failure = self._reuse() or self._run_examples() or self._run_sweep()
         if failure is not None:
             self._report(failure)
         for name, reason in self._tally.never_made().items():

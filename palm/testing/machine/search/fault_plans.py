@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from math import ceil
-from typing import Any
+from typing import Any, NamedTuple
 
 from palm.runtime.user_code.declarations.options import options_of
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.places import FunctionPlace, function_place_of, is_lasting_write
 from palm.sim.timeline.model import RETURN
+from palm.sim.timeline.model import Step as TimelineStep
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import is_same_draw
 from palm.testing.machine.history import Call, key_of
 from palm.testing.machine.palm_machine import is_built_in
 from palm.testing.machine.planned_calls import PlannedCall
-from palm.testing.machine.search.paths import CallSequence, Site, site_of, writes_of
+from palm.testing.machine.search.paths import CallSequence, evident_writes, stack_of, writes_of
 from palm.testing.machine.search.related_calls import RelatedCalls
 from palm.testing.machine.search.samples import MAX_CHARACTERS, Samples, uuids_in
 from palm.testing.machine.search.steps import Machine, Step, payloads_in
@@ -30,79 +32,112 @@ MAX_PAYLOADS = 150
 
 # If the limit leaves faults out, those with the highest rank go.
 KILL, RETRY, CONFLICTING_DELAY, PAUSE, LATE_WRITE, WRITE_AFTER_KILL, OTHER_DELAY = 0, 1, 2, 4, 6, 8, 10
-KNOWN_SITE = 5
-"""Is added to the rank if another path of the function has faults at the same site."""
+KNOWN_WRITE = 5
+"""Is added to the rank if another path of the function has faults at the same write."""
+SECOND_ROUND = 100
+"""Is added to the rank unless a write is the first evident one with its stack, on the first path with its outline."""
 
-RankedSteps = tuple[int, list[Step]]
+
+class PlannedFault(NamedTuple):
+    """The steps of one run. `place` is that of its fault, unless the run is only for a race of two particular calls."""
+
+    rank: int
+    steps: list[Step]
+    place: FunctionPlace | None = None
+
+
+class _Write(NamedTuple):
+    """A lasting write of a call, and the positions before and after it, as a `StepFault` counts them."""
+
+    step: TimelineStep
+    before: int
+    after: int
+    is_in_first_round: bool
 
 
 class FaultPlanner:
     """Plans the runs of one machine's sweep.
 
     Attributes:
-        sites: The functions and sites that have got faults.
+        places: The places on the paths that have got faults.
+        free_payloads: The payloads that fit into any example, by function and by their `key_of`.
         without_rival: The functions that lacked a payload to send during some delay.
     """
 
     def __init__(self, machine: Machine, samples: Mapping[str, Samples]) -> None:
-        self.sites = set[tuple[str, Site]]()
+        self.places = set[FunctionPlace]()
         self.without_rival = set[str]()
+        self._known_stacks = set[tuple[str, Hashable]]()
         self._machine = machine
         self._samples = samples
         self._kinds = machine._palm_step_fault_kinds()
         self._create_call = partial(Definition(machine).unchecked_call, 0)
-        self._free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.can_mix}
+        self.free_payloads = {name: dict(one.payloads) for name, one in samples.items() if one.can_mix}
 
     def learn(self, payloads: Sequence[tuple[str, Any]]) -> None:
         for function, payload in payloads:
-            known = self._free_payloads.get(function)
+            known = self.free_payloads.get(function)
             if known is not None and len(known) < MAX_PAYLOADS and sum(map(len, known)) < MAX_CHARACTERS:
                 known.setdefault(key_of(payload), payload)
 
     def can_follow(self, sequence: CallSequence) -> bool:
         """Whether a sequence repeats only free payloads. The final calls may repeat any to reach several instances."""
-        calls = [*sequence.calls, *sequence.refused]
+        calls = [*sequence.calls, *sequence.rivals]
         # A final call that becomes part of the sequence needs another payload to end with. With several instances, the
-        # final calls repeat theirs anyway, but only in a row, and a refused call is made before the one that it races.
-        cannot_repeat = calls if self._machine.instances == 1 else sequence.refused
+        # final calls repeat theirs anyway, but only in a row, and a rival is made before the one that it races.
+        cannot_repeat = calls if self._machine.instances == 1 else sequence.rivals
         if not all(self._payloads(call.function.name, sequence) for call in cannot_repeat if call.is_closing):
             return False
         keys = [
-            (call.function.name, key_of(call.payload))
-            for call in calls
-            if call.function.name not in self._free_payloads
+            (call.function.name, key_of(call.payload)) for call in calls if call.function.name not in self.free_payloads
         ]
         return len(keys) == len(set(keys))
+
+    def is_unrepeatable_final_call(self, call: Call) -> bool:
+        return call.is_closing and call.function.name not in self.free_payloads
 
     def probe(self, sequence: CallSequence) -> list[Step]:
         return [_begin(sequence.planned, self._related_calls(sequence).closing)]
 
-    def faults(self, sequence: CallSequence, now_s: float) -> Iterator[RankedSteps]:
+    def faults(self, sequence: CallSequence, now_s: float, *, has_new_outline: bool) -> Iterator[PlannedFault]:
         """Yield each fault for the last call of a probe, whose first step ended at `now_s`."""
         target, related = sequence.calls[-1], self._related_calls(sequence)
         rivals, successors = self._other_calls(sequence, related)
         after_kill = self._calls_after_kill(target, sequence.planned[-1], successors)
         begin = partial(_begin_with_fault, sequence, related.closing)
-        for site, (before, after) in _positions(target).items():
-            extra = KNOWN_SITE if (target.function.name, site) in self.sites else 0
-            self.sites.add((target.function.name, site))
-            if "kill" in self._kinds:
-                yield KILL + extra, [begin(("kill", 0, after))]
+        for write in _lasting_writes(target):
+            place, extra = function_place_of(write.step), self._extra_rank(target, write, has_new_outline)
+            kinds = self._kinds if _is_in_tested_server(write.step, target) else self._kinds & {"delay"}
+            kill, pause = ("kill", 0, write.after), ("pause", PAUSE_S, write.before)
+            if "kill" in kinds:
+                yield PlannedFault(KILL + extra, [begin(kill)], place)
                 for rank, call in after_kill:
-                    yield rank + extra, [begin(("kill", 0, after), call)]
-            if "pause" in self._kinds:
-                yield PAUSE + extra, [begin(("pause", PAUSE_S, before))]
+                    yield PlannedFault(rank + extra, [begin(kill, call)], place)
+            if "pause" in kinds:
+                yield PlannedFault(PAUSE + extra, [begin(pause)], place)
                 for call in successors:
-                    yield LATE_WRITE + extra, [begin(("pause", PAUSE_S, before), call)]
-            if "delay" in self._kinds:
+                    yield PlannedFault(LATE_WRITE + extra, [begin(pause, call)], place)
+            if "delay" in kinds:
                 for rank, call in rivals:
-                    yield rank + extra, self._race(sequence, related.closing, before, call, now_s)
+                    steps = self._race(sequence, related.closing, write.before, call, now_s)
+                    yield PlannedFault(rank + extra, steps, place)
+        reached = _positions(target)
+        self.places.update(function_place_of(step) for step in writes_of(target) if (step, "after") in reached)
 
-    def races(self, sequence: CallSequence, rival: PlannedCall, now_s: float) -> Iterator[RankedSteps]:
+    def races(self, sequence: CallSequence, rival: PlannedCall, now_s: float) -> Iterator[PlannedFault]:
         """Yield only the delays during which this call is made."""
         closing = self._related_calls(sequence).closing
-        for before, _ in _positions(sequence.calls[-1]).values():
-            yield CONFLICTING_DELAY, self._race(sequence, closing, before, rival, now_s)
+        for write in _lasting_writes(sequence.calls[-1]):
+            rank = CONFLICTING_DELAY if write.is_in_first_round else SECOND_ROUND + CONFLICTING_DELAY
+            yield PlannedFault(rank, self._race(sequence, closing, write.before, rival, now_s))
+
+    def _extra_rank(self, target: Call, write: _Write, has_new_outline: bool) -> int:
+        if not (has_new_outline and write.is_in_first_round):
+            return SECOND_ROUND + KNOWN_WRITE * (function_place_of(write.step) in self.places)
+        stack = target.function.name, stack_of(write.step)
+        is_known = stack in self._known_stacks
+        self._known_stacks.add(stack)
+        return KNOWN_WRITE * is_known
 
     def _race(
         self, sequence: CallSequence, closing: dict[str, Any], position: int, rival: PlannedCall, now_s: float
@@ -131,7 +166,7 @@ class FaultPlanner:
         rivals, successors = list[tuple[int, PlannedCall]](), list[PlannedCall]()
         for name, closing in related.closing.items():
             payloads = self._payloads(name, sequence)
-            if name not in self._free_payloads:
+            if name not in self.free_payloads:
                 payloads = [payload for payload in payloads if not is_same_draw(payload, closing)]
             if not payloads and "delay" in self._kinds:
                 self.without_rival.add(name)
@@ -146,7 +181,7 @@ class FaultPlanner:
         """A call that PALM does not run again stays half done. That may show only in a read after another write."""
         if not (self._machine.palm_at_most_once or options_of(target.function.signature.receiver).at_most_once):
             return []
-        retries = [(RETRY, retry)] if target.function.name in self._free_payloads else []
+        retries = [(RETRY, retry)] if target.function.name in self.free_payloads else []
         return retries + [(WRITE_AFTER_KILL, call) for call in successors if repr(call) != repr(retry)]
 
     def _related_calls(self, sequence: CallSequence) -> RelatedCalls:
@@ -159,9 +194,9 @@ class FaultPlanner:
     def _payloads(self, function: str, sequence: CallSequence) -> list[Any]:
         """Return the payloads of a function that the strategies could have generated together with a sequence."""
         own = [payload for name, payload in sequence.payloads if name == function]
-        used = [call.generated for call in (*sequence.calls, *sequence.refused) if call.function.name == function]
-        if function in self._free_payloads:
-            return [*self._free_payloads[function].values(), *used, *own]
+        used = [call.generated for call in (*sequence.calls, *sequence.rivals) if call.function.name == function]
+        if function in self.free_payloads:
+            return [*self.free_payloads[function].values(), *used, *own]
         return [payload for payload in own if not any(is_same_draw(payload, other) for other in used)]
 
 
@@ -191,15 +226,32 @@ def _begin_with_fault(sequence: CallSequence, closing: dict[str, Any], fault: St
     return _begin([*earlier, (client, function, payload, fault), *later], closing)
 
 
-def _positions(call: Call) -> dict[Site, tuple[int, int]]:
-    """Return the positions, as a `StepFault` counts them, before and after the first commit or send at each site."""
-    positions = {}
+def _positions(call: Call) -> dict[tuple[TimelineStep, str], int]:
+    """Return the position of each step and phase at which a `StepFault` can hit the call."""
+    positions: dict[tuple[TimelineStep, str], int] = {}
     for position, (step, phase) in enumerate(call.moments):
         positions[step, phase] = position
         if step.kind == RETURN:  # no fault waits any longer
             break
-    found: dict[Site, tuple[int, int]] = {}
-    for step in writes_of(call):
-        if not step.is_uncommitted and (step, "after") in positions:
-            found.setdefault(site_of(step), (positions[step, "before"], positions[step, "after"]))
-    return found
+    return positions
+
+
+def _lasting_writes(call: Call) -> list[_Write]:
+    """Return the first lasting write of a call at each place and with each stack."""
+    positions, writes = _positions(call), writes_of(call)
+    evident, stacks = set(evident_writes(writes)), set[Hashable]()
+    found: dict[Hashable, _Write] = {}
+    for step in writes:
+        if not is_lasting_write(step) or (step, "after") not in positions:
+            continue
+        is_first = step in evident and stack_of(step) not in stacks
+        write = _Write(step, positions[step, "before"], positions[step, "after"], is_first)
+        found.setdefault((function_place_of(step), stack_of(step), step in evident), write)
+        if is_first:
+            stacks.add(stack_of(step))
+    return list(found.values())
+
+
+def _is_in_tested_server(step: TimelineStep, call: Call) -> bool:
+    start, _ = call.moments[0]
+    return step.server == start.server

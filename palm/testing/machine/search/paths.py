@@ -2,49 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate
+from math import inf
 from typing import Any, NamedTuple
 
+from palm.sim.places import Place, command_of, is_lasting_write, may_write, place_of
 from palm.sim.timeline.model import STORE_NOT_READY, Step
 from palm.sim.timeline.targets import is_transaction_control
-from palm.sim.user_code.origin import SourceLine
+from palm.sim.user_code.effects import SQL_KINDS
 from palm.testing.machine.earlier_results import pinned
 from palm.testing.machine.history import Call, describe, key_of
 from palm.testing.machine.model import Model
 from palm.testing.machine.planned_calls import PlannedCall
 
-
-class Site(NamedTuple):
-    """The code that commits or sends. One helper may serve several callers, and one line may run several commands."""
-
-    line: SourceLine | None
-    stack: tuple[SourceLine, ...]
-    kind: str
-    command: str
+MAX_CALLS_BEFORE_A_RACE = 25
+"""Finding the cause of a refusal, or the fewest calls before a race, takes quadratic time."""
 
 
 class Path(NamedTuple):
-    """A way through a function. A repeat or a refusal often writes on the same lines as a success does."""
+    """A way through a function. A repeat or a refusal often writes on the same lines as a success does.
+
+    Attributes:
+        stacks: The `stack_of` each of its `evident_writes`.
+        places: The places of all its writes.
+    """
 
     function: str
-    sites: frozenset[Site]
+    stacks: frozenset[Hashable]
+    places: frozenset[Place]
     refusal: str
     changes_model: bool
 
+    @property
+    def outline(self) -> Path:
+        """The path without its places. The sweep tries one path of each outline before any other."""
+        return self._replace(places=frozenset())
+
 
 class CallSequence(NamedTuple):
-    """Calls of which the last took some path.
+    """Calls to make one after another, of which the last gets the faults.
 
     Attributes:
         payloads: All the payloads of the random example that the calls come from.
-        refused: The call, if any, that was refused because of the last one.
+        rivals: The call, if any, that races the last one.
+        is_doubtful: Whether any other sequence is preferable, as if the last call's path may have needed an overlap.
     """
 
     calls: list[Call]
     model: Model
     payloads: list[tuple[str, Any]]
-    refused: tuple[Call, ...] = ()
+    rivals: tuple[Call, ...] = ()
+    is_doubtful: bool = False
 
     @property
     def planned(self) -> list[PlannedCall]:
@@ -54,8 +63,10 @@ class CallSequence(NamedTuple):
 
     @property
     def cost(self) -> tuple[bool, int]:
-        """A sequence without redeliveries and errors is the likeliest to reach its path again."""
-        return any(len(call.runs) != 1 or call.error for call in self.calls), len(self.calls)
+        """A sequence without overlaps, redeliveries and errors is the likeliest to reach its path again."""
+        made = (call for call in self.calls if call.called)  # and not only proposed by the model
+        is_disturbed = any(len(call.runs) != 1 or call.error for call in made)
+        return self.is_doubtful or is_disturbed, len(self.calls)
 
     def is_better_than(self, other: CallSequence | None) -> bool:
         """Among equal sequences, the shortest payloads are the likeliest to share arguments with other calls."""
@@ -67,27 +78,32 @@ class CallSequence(NamedTuple):
         return own < others
 
     def shortened(self) -> CallSequence:
-        return self._replace(calls=_fewest_calls(self.calls, self.model, self.refused))
+        return self._replace(calls=_fewest_calls(self.calls, self.model, self.rivals))
 
 
-def site_of(step: Step) -> Site:
-    return Site(step.source, step.stack, step.kind, step.description.partition(" ")[0])
+def stack_of(step: Step) -> Hashable:
+    """Return a key for the code in a step's own thread. It also tells apart a library's writes at one place."""
+    return step.kind, command_of(step), step.source, step.stack
 
 
 def writes_of(call: Call) -> list[Step]:
-    """Return the call's writes, including those inside a transaction, and the commits that made them last."""
-    writes, has_uncommitted = [], False
-    for step, phase in call.moments:
-        if phase != "before" or not step.writes or step.outcome == STORE_NOT_READY:
-            continue
-        if step.kind in ("postgres", "sqlite") and is_transaction_control(step):
-            is_commit = not is_transaction_control(step, excluding=("COMMIT", "RELEASE"))
-            # `SELECT withdraw(...)` writes too, so the commit of a PostgreSQL transaction always counts.
-            if not is_commit or not (has_uncommitted or step.kind == "postgres"):
-                continue
-        has_uncommitted |= step.is_uncommitted
-        writes.append(step)
-    return writes
+    """Return the call's lasting writes, and the writes inside its transactions."""
+    steps = (step for step, phase in call.moments if phase == "before" and step.outcome != STORE_NOT_READY)
+    return [step for step in steps if may_write(step) and not _is_control(step, excluding=("COMMIT", "RELEASE"))]
+
+
+def evident_writes(writes: Sequence[Step]) -> list[Step]:
+    """Leave out the queries, and SQLite's commits of nothing. These seldom write, so their faults come last."""
+    evident, has_uncommitted = [], False
+    for step in writes:
+        if step.writes and (has_uncommitted or step.kind != "sqlite" or not _is_control(step)):
+            evident.append(step)
+            has_uncommitted |= step.is_uncommitted
+    return evident
+
+
+def _is_control(step: Step, excluding: tuple[str, ...] = ()) -> bool:
+    return step.kind in SQL_KINDS and is_transaction_control(step, excluding)
 
 
 def paths_in(history: Sequence[Call], model: Model) -> Iterator[tuple[Path, list[Call]]]:
@@ -95,13 +111,26 @@ def paths_in(history: Sequence[Call], model: Model) -> Iterator[tuple[Path, list
     sources = {source for call in history for source in call.sources}
     state, earlier = model.start, list[Call]()
     for call in sorted(history, key=lambda call: (call.ended_ns, call.returned or 0)):
-        after = model.state_after(state, call)
-        sites = frozenset(map(site_of, writes_of(call)))
+        after, writes = model.state_after(state, call), writes_of(call)
+        stacks, places = frozenset(map(stack_of, evident_writes(writes))), frozenset(map(place_of, writes))
         refusal = "" if call.has_result else describe(call.error or call.answer)
-        yield Path(call.function.name, sites, refusal, after != state), [*earlier, call]
-        if sites or after != state or call in sources:
+        yield Path(call.function.name, stacks, places, refusal, after != state), [*earlier, call]
+        if stacks or after != state or call in sources:
             earlier.append(call)
         state = after
+
+
+def needs_overlap(calls: list[Call], history: Sequence[Call], model: Model) -> bool:
+    """Whether the last call may have seen the write of a call that ended later, or missed that of an earlier one."""
+    *earlier, last = calls
+    if not model.accepts(model.state_after(model.start, *earlier), last):
+        return True
+    overlapping = (call for call in history if call.called_ns < last.ended_ns <= call.ended_ns and call not in calls)
+    return any(_first_write_ns(call) < last.ended_ns for call in overlapping)
+
+
+def _first_write_ns(call: Call) -> float:
+    return next((step.at_ns for step in writes_of(call) if is_lasting_write(step)), inf)
 
 
 def cause_of_refusal(calls: list[Call], model: Model) -> list[Call]:

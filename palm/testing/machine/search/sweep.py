@@ -5,111 +5,168 @@ takes the fewest calls that lead to each path through a function, and runs them 
 of the writes. That run is a probe. It then runs the calls again with each fault.
 
 The shortest way to a sale has all seats free, and no race there can oversell. So the sweep also takes the calls up to
-each one that has caused a refusal, and lets the two calls race.
+each one that has caused a refusal, and lets the two calls race. Last come the races that the model has proposed.
+
+docs/internals/searches.md defines the terms.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any, NamedTuple
 
-from palm.sim.timeline.explain import location
-from palm.sim.user_code.origin import SourceLine
+from palm.sim.places import FunctionPlace, describe_places, function_place_of, is_lasting_write
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import pinned
 from palm.testing.machine.history import Call, key_of
 from palm.testing.machine.model_tally import Passed
-from palm.testing.machine.search.fault_plans import FaultPlanner, RankedSteps, with_distinct_ids
-from palm.testing.machine.search.paths import Path, CallSequence, cause_of_refusal, paths_in, writes_of
+from palm.testing.machine.search.conflicts import ConflictFinder
+from palm.testing.machine.search.fault_plans import (
+    KILL,
+    KNOWN_WRITE,
+    SECOND_ROUND,
+    FaultPlanner,
+    PlannedFault,
+    with_distinct_ids,
+)
+from palm.testing.machine.search.paths import (
+    MAX_CALLS_BEFORE_A_RACE,
+    CallSequence,
+    Path,
+    cause_of_refusal,
+    needs_overlap,
+    paths_in,
+    writes_of,
+)
 from palm.testing.machine.search.samples import NoIdsLeft, Samples
 from palm.testing.machine.search.steps import Failure, Machine, Outcome, Replay, Step, payloads_in
 from palm.testing.machine.tally import first_fault_ns, plural
 
 FAULT_KINDS = frozenset({"kill", "pause", "delay"})
 RUNS_PER_EXAMPLE = 2
-MAX_SHOWN_LINES = 3
-MAX_CALLS_TO_A_LIMIT = 25
-"""Finding the cause of each refusal in a history takes quadratic time."""
+EXAMPLES_PER_RACE_RUN = 3
+"""The races that the model proposes have their own runs, so that they displace no other fault."""
 
 
-class _Limit(NamedTuple):
-    """A call of `function` has caused the refusal of a call of `refused`."""
+class _Refusal(NamedTuple):
+    """A call of `cause` has led to the refusal of a call of `refused`."""
 
-    function: str
+    cause: str
     refused: str
-    refusal: str
+    text: str
     has_same_payload: bool
+
+
+_Goal = Path | _Refusal
 
 
 class Sweep:
     """The sweep of one machine.
 
     Attributes:
-        planned: The number of faults that the probes have found a place for.
+        planned: The number of faults that the probes have found a write for.
         tried: The number of those that have been injected.
+        raced: The number of the model's races that have had all their delays.
     """
 
     def __init__(self, machine: Machine, samples: Mapping[str, Samples], replay: Replay) -> None:
-        self.planned = self.tried = 0
+        self.planned = self.tried = self.raced = 0
         self._replay = replay
         self._samples = samples
         self._definition = Definition(machine)
         self._planner = FaultPlanner(machine, samples)
-        self._has_delays = "delay" in machine._palm_step_fault_kinds()
-        self._max_runs = self._runs = self._undecided = 0
-        self._sequences: dict[Path | _Limit, CallSequence] = {}
-        """The shortest sequence to each goal that has not been probed yet."""
-        self._done = set[Path | _Limit]()
+        self._conflicts = ConflictFinder(machine, self._planner)
+        self._kinds = machine._palm_step_fault_kinds()
+        self._examples = self._runs = self._undecided = 0
+        self._sequences: dict[_Goal, CallSequence] = {}
+        """The shortest sequence for each goal that has not been probed yet."""
+        self._done = set[_Goal]()
         self._probes: dict[str, Passed | None] = {}
         self._reached = set[Path]()
         self._raced_repeats: list[list[str]] = []
-        """The functions on each sequence that has got its faults, and whose last call takes effect only once."""
-        self._queue: list[RankedSteps] = []
-        self._seen_lines: dict[tuple[str, SourceLine | None], None] = {}
+        """The functions in each sequence that has got its faults, and whose last call takes effect only once."""
+        self._queue: list[PlannedFault] = []
+        self._tried_steps = set[str]()
+        self._seen_places: dict[FunctionPlace, bool] = {}
+        """The places of all writes so far, and for each whether one was lasting."""
+        self._tried_places = set[FunctionPlace]()
+        self._limit_text = ""
 
     def learn(self, steps: list[Step], example: Passed) -> None:
-        """Note the paths and payloads of a random example."""
-        self._max_runs += RUNS_PER_EXAMPLE
-        payloads = payloads_in(steps)
+        """Note the paths, states and payloads of a random example."""
+        self._examples += 1
+        payloads, paths = payloads_in(steps), list(paths_in(example.history, example.model))
         self._planner.learn(payloads)
-        self._learn_sequences(example, payloads)
+        self._learn_sequences(example, paths, payloads)
+        if "delay" in self._kinds:
+            self._conflicts.learn(paths, payloads, self._writers_in(example))
 
     def run(self) -> Failure | None:
-        """Try the faults until one fails or no runs are left."""
-        last_probe = (self._runs + self._max_runs + 1) // 2  # a server with very many paths must still get faults
-        while self._runs < self._max_runs and (self._sequences or self._queue):
-            should_probe = self._sequences and (self._runs < last_probe or not self._queue)
-            failure = self._probe_next_goal() if should_probe else self._try_next_fault()
-            if failure is not None:
-                return failure
-        return None
+        """Try the faults and then the races, until one fails or no runs are left."""
+        return self._try_faults() or self._try_races()
 
     def summary(self) -> str:
         parts = [f"the sweep tried {self.tried:,} of {plural(self.planned, 'fault')} at commits and sends"]
-        if not self._seen_lines:
+        if not any(self._seen_places.values()):
             parts[0] += ", because no function made any that the simulator can see"
-        if self._runs == self._max_runs and (self._queue or self._sequences):
-            paths = f" and {plural(len(self._sequences), 'path')}" if self._sequences else ""
-            parts.append(
-                f"its limit of {self._max_runs:,} runs, of which {len(self._probes):,} only looked for paths, left out "
-                f"{plural(len(self._queue), 'fault')}{paths}, so raise max_examples"
-            )
+        parts += filter(None, [self._limit_text, self._describe_missed_places()])
         if missed := self.planned - self.tried - len(self._queue):
             parts.append(f"{missed:,} of its faults could not be injected, or were rejected by `assume`")
+        if races := len(self._conflicts.races()):
+            parts.append(f"it also tried {self.raced:,} of {plural(races, 'race')} that the model proposed")
         if self._undecided:
             parts.append(f"the model could not decide {self._undecided:,} of its histories")
         if names := ", ".join(sorted(self._planner.without_rival)):
             parts.append(f"some delays lacked a call of {names}, whose payloads cannot be mixed between examples")
-        swept = {(function, site.line) for function, site in self._planner.sites}
-        lines = [location(line) or function for function, line in self._seen_lines if (function, line) not in swept]
-        if (lines := list(dict.fromkeys(lines))) and not self._sequences:
-            more = f" and {len(lines) - MAX_SHOWN_LINES} more" if len(lines) > MAX_SHOWN_LINES else ""
-            parts.append(
-                f"it had no fault for {', '.join(lines[:MAX_SHOWN_LINES])}{more}, which wrote only after a race, a "
-                "fault, a wait or the function's return"
-            )
         return "; ".join(parts)
+
+    @property
+    def _max_runs(self) -> int:
+        return RUNS_PER_EXAMPLE * self._examples
+
+    def _try_faults(self) -> Failure | None:
+        while self._runs < self._max_runs and (self._sequences or self._queue):
+            goal = min(self._sequences, key=self._priority_of, default=None)
+            if goal is not None and (not self._queue or self._rank_of(goal) < self._queue[0].rank):
+                failure = self._probe_goal(goal)
+            else:
+                failure = self._try_next_fault()
+            if failure is not None:
+                return failure
+        if self._queue or self._sequences:
+            self._limit_text = self._describe_limit()
+        return None
+
+    def _rank_of(self, goal: _Goal) -> float:
+        """Return the rank of a goal's probe among those of the faults."""
+        if isinstance(goal, _Refusal) or goal == goal.outline:
+            is_early = 2 * self._runs < self._max_runs  # a server with very many paths must still get faults
+            return KILL - 1 if is_early else SECOND_ROUND - 1
+        has_new_place = not goal.places <= {place for _, place in self._planner.places}
+        return SECOND_ROUND + 0.5 + (KILL if has_new_place else KNOWN_WRITE)
+
+    def _priority_of(self, goal: _Goal) -> tuple[object, ...]:
+        return self._rank_of(goal), not (isinstance(goal, Path) and goal.changes_model), self._sequences[goal].cost
+
+    def _describe_limit(self) -> str:
+        goals = {goal.outline if isinstance(goal, Path) else goal for goal in self._sequences}
+        paths = f" and {plural(len(goals), 'path')}" if goals else ""
+        return (
+            f"its limit of {self._max_runs:,} runs, of which {len(self._probes):,} only looked for paths, left out "
+            f"{plural(len(self._queue), 'fault')}{paths}, so raise max_examples"
+        )
+
+    def _describe_missed_places(self) -> str:
+        if self._limit_text:
+            lasting = [place for place, is_lasting in self._seen_places.items() if is_lasting]
+            missed = describe_places(_on_other_lines(lasting, self._tried_places))
+            return missed and f"no {'kill' if 'kill' in self._kinds else 'fault'} was tried after {missed}"
+        if self._sequences:  # a failure has ended the sweep
+            return ""
+        missed = describe_places(_on_other_lines(list(self._seen_places), self._planner.places))
+        reason = "which wrote only after a race, a fault, a wait or the function's return"
+        return missed and f"it had no fault for {missed}, {reason}"
 
     def _run(self, steps: list[Step]) -> Outcome:
         self._runs += 1
@@ -123,98 +180,140 @@ class Sweep:
         """Whether the call has an answer, or an exception that needs no fault."""
         return call.error is None or self._definition.allows_error(call)
 
-    def _learn_sequences(self, example: Passed, payloads: list[tuple[str, Any]]) -> None:
-        for call in example.history:
-            lasting = [step for step in writes_of(call) if step.is_done and not step.is_uncommitted]
-            self._seen_lines.update({(call.function.name, step.source): None for step in lasting})
-        writers = set(filter(example.model.has_written, self._samples))
-        for path, calls in paths_in(example.history, example.model):
-            last = calls[-1]
-            if path.sites and self._has_own_outcome(last):
-                self._offer(path, CallSequence(calls, example.model, payloads))
-            is_refused = path.function in writers and not path.changes_model and last.error is None
-            if not (is_refused and self._has_delays and len(calls) <= MAX_CALLS_TO_A_LIMIT):
-                continue
-            if cause := cause_of_refusal(calls, example.model):
-                has_same_payload = key_of(cause[-1].payload) == key_of(last.payload)
-                limit = _Limit(cause[-1].function.name, path.function, path.refusal, has_same_payload)
-                self._offer(limit, CallSequence(cause, example.model, payloads, (last,)))
+    def _writers_in(self, example: Passed) -> set[str]:
+        return set(filter(example.model.has_written, self._samples))
 
-    def _offer(self, goal: Path | _Limit, sequence: CallSequence) -> None:
+    def _learn_sequences(
+        self, example: Passed, paths: list[tuple[Path, list[Call]]], payloads: list[tuple[str, Any]]
+    ) -> None:
+        for step in (step for call in example.history for step in writes_of(call) if step.is_done):
+            place = function_place_of(step)
+            self._seen_places[place] = self._seen_places.get(place) or is_lasting_write(step)
+        model, writers = example.model, self._writers_in(example)
+        for path, calls in paths:
+            last = calls[-1]
+            if path.places and self._has_own_outcome(last):
+                self._offer_path(path, CallSequence(calls, model, payloads), example)
+            is_refused = path.function in writers and not path.changes_model and last.error is None
+            if not (is_refused and "delay" in self._kinds and len(calls) <= MAX_CALLS_BEFORE_A_RACE):
+                continue
+            if cause := cause_of_refusal(calls, model):
+                has_same_payload = key_of(cause[-1].payload) == key_of(last.payload)
+                refusal = _Refusal(cause[-1].function.name, path.function, path.refusal, has_same_payload)
+                self._offer(refusal, CallSequence(cause, model, payloads, (last,)))
+
+    def _offer_path(self, path: Path, sequence: CallSequence, example: Passed) -> None:
+        # No call overlaps a final one, which must not win for that reason if the probe would have to repeat it.
+        is_risky = any(map(self._planner.is_unrepeatable_final_call, sequence.calls))
+        sequence = sequence._replace(
+            is_doubtful=is_risky or needs_overlap(sequence.calls, example.history, example.model)
+        )
+        if path.stacks:
+            self._offer(path.outline, sequence)
+        if not is_risky:
+            self._offer(path, sequence)
+
+    def _offer(self, goal: _Goal, sequence: CallSequence) -> None:
         is_wanted = goal not in self._done and sequence.is_better_than(self._sequences.get(goal))
         if is_wanted and self._planner.can_follow(sequence):
             self._sequences[goal] = sequence
 
-    def _probe_next_goal(self) -> Failure | None:
-        def priority(goal: Path | _Limit) -> tuple[object, ...]:
-            return not (isinstance(goal, Path) and goal.changes_model), self._sequences[goal].cost
-
-        goal = min(self._sequences, key=priority)
+    def _probe_goal(self, goal: _Goal) -> Failure | None:
         whole = self._sequences[goal]
         short = whole.shortened()
         if isinstance(goal, Path):
             sequences = [short, whole]  # the server may need calls that the model does not
-        elif goal.has_same_payload and _functions_on(short) in self._raced_repeats:
+        elif goal.has_same_payload and _functions_in(short) in self._raced_repeats:
             sequences = []  # that path already has this race
         else:
             sequences = [short]
         for sequence in sequences:
             if goal in self._done or self._runs == self._max_runs:
                 return None
-            if failure := self._probe(sequence):
-                return failure
+            is_new = repr(sequence.planned) not in self._probes
+            probe = self._probe(sequence)
+            if isinstance(probe, Failure):
+                return probe
+            if probe is not None and is_new:  # its final calls concern the same data, and so get one step further
+                self._learn_sequences(probe, list(paths_in(probe.history, probe.model)), sequence.payloads)
+            faults = self._plan_faults(sequence, probe)
+            self.planned += len(faults)
+            self._queue = sorted(self._queue + faults, key=lambda fault: fault.rank)
         self._finish(goal)
         return None
 
-    def _finish(self, goal: Path | _Limit) -> None:
+    def _finish(self, goal: _Goal) -> None:
         self._done.add(goal)
         self._sequences.pop(goal, None)
 
-    def _probe(self, sequence: CallSequence) -> Failure | None:
+    def _probe(self, sequence: CallSequence) -> Outcome:
         key = repr(sequence.planned)
         if key not in self._probes:
             outcome = self._run(self._planner.probe(sequence))
             if isinstance(outcome, Failure):
                 return outcome
             self._probes[key] = outcome
-            if outcome is not None:  # its final calls concern the same data, and so get one step further
-                self._learn_sequences(outcome, sequence.payloads)
-        if probe := self._probes[key]:
-            faults = self._plan_faults(sequence, probe)
-            self.planned += len(faults)
-            self._queue = sorted(self._queue + faults, key=lambda fault: fault[0])
-        return None
+        return self._probes[key]
 
-    def _plan_faults(self, sequence: CallSequence, probe: Passed) -> list[RankedSteps]:
-        calls = [call for call in probe.history if not call.is_closing]
-        if len(calls) < len(sequence.calls) or not self._has_own_outcome(calls[-1]):
+    def _plan_faults(self, sequence: CallSequence, probe: Passed | None) -> list[PlannedFault]:
+        calls = [] if probe is None else [call for call in probe.history if not call.is_closing]
+        if probe is None or len(calls) < len(sequence.calls) or not self._has_own_outcome(calls[-1]):
             return []
         probed = sequence._replace(calls=calls, model=probe.model)
-        if sequence.refused:
-            [refused] = sequence.refused
-            rival = 1, refused.function.name, pinned(refused, sequence.calls[:-1]), None
-            return list(self._planner.races(probed, rival, probe.steps_ended_s))
+        if sequence.rivals:
+            [rival] = sequence.rivals
+            planned = 1, rival.function.name, pinned(rival, sequence.calls[:-1]), None
+            return list(self._planner.races(probed, planned, probe.steps_ended_s))
         *_, (path, _) = paths_in(calls, probe.model)  # the original path may have needed a race or a fault
         if path in self._reached:
             return []
-        self._reached.add(path)
+        has_new_outline = path.outline not in self._reached
+        self._reached.update([path, path.outline])
         after = probe.model.state_after(probe.model.start, *calls)
-        if path.changes_model and probe.model.state_after(after, calls[-1].without_answer) == after:
-            self._raced_repeats.append(_functions_on(sequence))
+        is_once_only = path.changes_model and probe.model.state_after(after, calls[-1].without_answer) == after
+        if has_new_outline and is_once_only:
+            self._raced_repeats.append(_functions_in(sequence))
         self._finish(path)
-        return list(self._planner.faults(probed, probe.steps_ended_s))
+        self._finish(path.outline)
+        return list(self._planner.faults(probed, probe.steps_ended_s, has_new_outline=has_new_outline))
 
     def _try_next_fault(self) -> Failure | None:
-        _, steps = self._queue.pop(0)
-        outcome = self._run(steps)
-        if isinstance(outcome, Failure):
+        fault = self._queue.pop(0)
+        self._tried_steps.add(repr(fault.steps))
+        outcome = self._run(fault.steps)
+        if isinstance(outcome, Failure) or (outcome is not None and first_fault_ns(outcome.timeline) < inf):
             self.tried += 1
-            return outcome
-        if outcome is not None and first_fault_ns(outcome.timeline) < inf:
-            self.tried += 1
-            self._undecided += outcome.undecided is not None
+            self._tried_places.update(filter(None, [fault.place]))
+            self._undecided += isinstance(outcome, Passed) and outcome.undecided is not None
+        return outcome if isinstance(outcome, Failure) else None
+
+    def _try_races(self) -> Failure | None:
+        max_runs = self._runs + self._examples // EXAMPLES_PER_RACE_RUN
+        for race in self._conflicts.races():
+            if self._runs >= max_runs:
+                return None
+            short = race.shortened()
+            probe = self._probe(short)
+            if isinstance(probe, Failure):
+                return probe
+            delays = self._plan_faults(short, probe)
+            for delay in (delay for delay in delays if repr(delay.steps) not in self._tried_steps):
+                if self._runs >= max_runs:
+                    return None
+                self._tried_steps.add(repr(delay.steps))
+                if isinstance(outcome := self._run(delay.steps), Failure):
+                    self.raced += 1
+                    return outcome
+                self._undecided += outcome is not None and outcome.undecided is not None
+            self.raced += bool(delays)
         return None
 
 
-def _functions_on(sequence: CallSequence) -> list[str]:
+def _functions_in(sequence: CallSequence) -> list[str]:
     return [call.function.name for call in sequence.calls]
+
+
+def _on_other_lines(places: list[FunctionPlace], covered: set[FunctionPlace]) -> Iterator[FunctionPlace]:
+    """A summary names no command, so it must not name the lines of one that has had its faults."""
+    lines = {(function, place.callers) for function, place in covered}
+    return ((function, place) for function, place in places if (function, place.callers) not in lines)
