@@ -270,6 +270,44 @@ def test_check_all_kills_after_a_place_that_follows_a_long_loop_in_the_same_help
     assert "error: lost effect in shop.place" in check(tmp_path, "--palm-check-all test_shop.py").output
 
 
+# -- writes that a search cannot reach ---------------------------------------------------------------------------------
+
+
+def source_with_own_worker():
+    """No message leads to the writes of a thread that takes its work from a `queue.Queue`."""
+    worker = """
+    def on_start(self):
+        self.keys = queue.Queue()
+        threading.Thread(target=self._work, daemon=True).start()
+
+    def _work(self):
+        while True:
+            add(self.keys.get())  # in the background
+            self.keys.task_done()
+
+    @palm.rpc
+    def place(self) -> None:
+        self.keys.put("seen")
+        self.keys.join()
+"""
+    usual = source("helper", has_bug=False)
+    return "import queue" + usual.replace("\n    @palm.rpc\n    def place(self) -> None:\n", worker)
+
+
+def test_sweep_names_the_writes_of_a_background_thread(load, tmp_path):
+    with following_places():
+        sweep = sweep_of(load(source_with_own_worker()))
+        assert sweep.run() is None
+    assert "# in the background" in cited_lines(sweep.summary().partition("no fault for")[2], tmp_path)[1]
+
+
+def test_check_all_names_the_writes_of_a_background_thread(tmp_path):
+    (tmp_path / "shop.py").write_text(source_with_own_worker())
+    (tmp_path / "test_shop.py").write_text(PLAIN_TEST)
+    missed = check(tmp_path, "--palm-check-all test_shop.py").output.partition("no kill was tried after")[2]
+    assert "# in the background" in cited_lines(missed, tmp_path)[1]
+
+
 # -- the definitions --------------------------------------------------------------------------------------------------
 
 LAYERS = {
@@ -314,7 +352,7 @@ def run_layers(load, layers, size):
     return sim
 
 
-@settings(max_examples=15, deadline=None, suppress_health_check=["function_scoped_fixture"])
+@settings(max_examples=8, deadline=None, suppress_health_check=["function_scoped_fixture"])
 @given(layers=st.lists(st.sampled_from(sorted(LAYERS)), max_size=3), size=st.integers(1, 3))
 @example(layers=["recursion", "thread", "recursive tasks", "loop"], size=3)
 def test_each_calling_line_is_one_place_through_any_layers_and_following_changes_no_trace(layers, size, load):

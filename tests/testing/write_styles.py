@@ -3,7 +3,7 @@
 KEYS = ["seen", "priced", "taxed", "reserved", "indexed", "claimed", "published", "counted", "done"]
 
 _SOURCE = '''
-import asyncio, functools, os, sqlite3, threading
+import asyncio, functools, os, threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 import palm
@@ -47,6 +47,12 @@ def adding(key):
 
 async def add_later(key):
     return add(key)
+
+def in_thread(key):
+    results = []
+    (thread := threading.Thread(target=lambda: results.append(add(key)))).start()
+    thread.join()
+    return results[0]
 
 def save(key):
     with orm.Session(sqlalchemy.create_engine("postgresql+psycopg://", creator=connect)) as session:
@@ -103,6 +109,7 @@ STYLES = {
     "orm": ("postgres", "is_new = save(KEY)"),
     "task": ("redis", "is_new = await asyncio.create_task(add_later(KEY))"),
     "thread pool": ("redis", "is_new = self.pool.submit(add, KEY).result()"),
+    "thread": ("redis", "is_new = in_thread(KEY)"),
     "anyio": ("redis", "is_new = await anyio.to_thread.run_sync(add, KEY)"),
 }
 """The service of each style, and its statement that makes one write."""

@@ -106,7 +106,9 @@ class Connection:
                 direct_writes.note_sql(sql)
         if effect is not None:
             effect.statements, effect.is_in_transaction = request.statements, request.is_in_transaction
-            effect.stored, effect.calls_writing_function = request.stored, calls_writing_function(effect)
+            effect.stored = request.stored
+            if request.writing_functions is not None and not (effect.writes or effect.is_journal):
+                effect.calls_writing_function = calls_writing_function(request.statements, request.writing_functions)
         fault = None if effect is None else effect.fault
         if isinstance(fault, Refuse) or self.is_reset:
             self._reset()

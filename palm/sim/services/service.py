@@ -34,6 +34,7 @@ class ServiceRequest(NamedTuple):
         statements: The SQL statements of a request to a database.
         is_in_transaction: Whether the connection has a transaction open.
         stored: A hash of the keys and values, if the request does nothing but store values in Redis.
+        writing_functions: Returns the names of the SQL functions through which a query can write.
     """
 
     description: str
@@ -42,6 +43,7 @@ class ServiceRequest(NamedTuple):
     statements: Sequence[Statement] = ()
     is_in_transaction: bool = False
     stored: int | None = None
+    writing_functions: Callable[[], set[str]] | None = None
 
 
 class Client(Protocol):

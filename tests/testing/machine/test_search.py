@@ -26,7 +26,7 @@ from hypothesis.stateful import rule
 import palm
 from palm.testing import ModelMachine, notes, result_of
 from palm.testing.machine.earlier_results import Result
-from palm.testing.machine.search import progress
+from palm.testing.machine.search import driver, progress
 from palm.testing.machine.search.fault_plans import with_distinct_ids
 from palm.testing.machine.search.samples import sample
 from palm.testing.machine.search.saved_steps import SavedSteps
@@ -495,7 +495,11 @@ def test_default_settings_run_every_example_before_a_large_sweep(monkeypatch):
         examples.append(len(histories))
 
     monkeypatch.setattr(Sweep, "run", run_sweep)
-    machine, histories = counting_machine(faults=["delay"], instances=1)
+    monkeypatch.setattr(Sweep, "learn", lambda *arguments: None)
+    passed = replay(machine_with(), [("begin", {"seed": 0, "calls": [write(1)], "closing": {"read": {}}})])
+    histories = []
+    monkeypatch.setattr(driver, "run_steps", lambda state, steps: histories.append(steps) or passed)
+    machine = machine_with()
     summary = search(machine, max_examples=100, stateful_step_count=1)
     assert examples == [100] and " in 100 examples" in summary
 

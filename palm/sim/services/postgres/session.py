@@ -74,7 +74,8 @@ class Session:
                 f"{description[: _MAX_SHOWN_CHARACTERS // 2]} ... {description[-_MAX_SHOWN_CHARACTERS // 2 :]}"
             )
         execute = partial(self._backend.submit, Batch(messages, description))
-        return ServiceRequest(description, writes, execute, statements, self._backend.is_in_transaction)
+        is_open, functions = self._backend.is_in_transaction, self._database.server.writing_functions
+        return ServiceRequest(description, writes, execute, statements, is_open, writing_functions=functions)
 
     def close(self) -> None:
         self._backend.close()

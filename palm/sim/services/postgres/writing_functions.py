@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 
-from palm.sim.user_code.effects import Effect
+from palm.sim.user_code.effects import Statement
 from palm.sim.user_code.environment import outside_user_code
 
 _CALL = re.compile(r'\b(\w+)"?\s*\(')
@@ -25,15 +25,13 @@ def recognizing_writing_functions() -> Iterator[None]:
         _can_write = earlier
 
 
-def calls_writing_function(effect: Effect) -> bool:
-    """Whether the user's query names a volatile function. Always False outside `recognizing_writing_functions`."""
-    if _can_write is None or effect.kind != "postgres" or effect.writes or effect.is_journal:
+def calls_writing_function(statements: Sequence[Statement], look_up: Callable[[], Collection[str]]) -> bool:
+    """Whether a statement names a function that `look_up` returns. False outside `recognizing_writing_functions`."""
+    if _can_write is None:
         return False
-    names = {name.lower() for text, _ in effect.statements for name in _CALL.findall(text)}
+    names = {name.lower() for text, _ in statements for name in _CALL.findall(text)}
     if unknown := names - _can_write.keys():
-        from palm.sim.services.postgres.server import shared_server  # most simulations have no database
-
         with outside_user_code():
-            writing = shared_server().writing_functions()
+            writing = look_up()
         _can_write.update({name: name in writing for name in unknown})
     return any(_can_write[name] for name in names)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from math import inf
 from typing import Any, NamedTuple
 
 from palm.sim.places import Place, command_of, is_lasting_write, may_write, place_of
-from palm.sim.timeline.model import STORE_NOT_READY, Step
+from palm.sim.timeline.model import STORE_NOT_READY, Step, Timeline
 from palm.sim.timeline.targets import is_transaction_control
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.testing.machine.earlier_results import pinned
@@ -90,6 +90,20 @@ def writes_of(call: Call) -> list[Step]:
     """Return the call's lasting writes, and the writes inside its transactions."""
     steps = (step for step, phase in call.moments if phase == "before" and step.outcome != STORE_NOT_READY)
     return [step for step in steps if may_write(step) and not _is_control(step, excluding=("COMMIT", "RELEASE"))]
+
+
+def writes_beside_calls(history: Sequence[Call], timeline: Timeline) -> list[Step]:
+    """Return the lasting writes of the server's tasks and threads, between the first call and the first fault.
+
+    After a fault, they would include those of `on_start`.
+    """
+    own = {step for call in history for step, _ in call.moments}
+    if not own:
+        return []
+    first = min(own, key=lambda step: step.index)
+    undisturbed = takewhile(lambda step: not step.is_fault, timeline.steps)
+    others = (step for step in undisturbed if step.index > first.index and step.server == first.server)
+    return [step for step in others if step not in own and step.source and is_lasting_write(step)]
 
 
 def evident_writes(writes: Sequence[Step]) -> list[Step]:

@@ -37,6 +37,7 @@ from palm.testing.machine.search.paths import (
     cause_of_refusal,
     needs_overlap,
     paths_in,
+    writes_beside_calls,
     writes_of,
 )
 from palm.testing.machine.search.samples import NoIdsLeft, Samples
@@ -165,7 +166,7 @@ class Sweep:
         if self._sequences:  # a failure has ended the sweep
             return ""
         missed = describe_places(_on_other_lines(list(self._seen_places), self._planner.places))
-        reason = "which wrote only after a race, a fault, a wait or the function's return"
+        reason = "which wrote only after a race, a fault, a wait or the function's return, or in the background"
         return missed and f"it had no fault for {missed}, {reason}"
 
     def _run(self, steps: list[Step]) -> Outcome:
@@ -186,7 +187,9 @@ class Sweep:
     def _learn_sequences(
         self, example: Passed, paths: list[tuple[Path, list[Call]]], payloads: list[tuple[str, Any]]
     ) -> None:
-        for step in (step for call in example.history for step in writes_of(call) if step.is_done):
+        writes = [step for call in example.history for step in writes_of(call)]
+        writes += writes_beside_calls(example.history, example.timeline)
+        for step in (step for step in writes if step.is_done):
             place = function_place_of(step)
             self._seen_places[place] = self._seen_places.get(place) or is_lasting_write(step)
         model, writers = example.model, self._writers_in(example)

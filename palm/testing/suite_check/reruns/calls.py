@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable
 
 from palm.sim.places import Place, callers_on_stack, is_lasting_write, place_of
 from palm.sim.timeline.journal_operations import journal_operations
-from palm.sim.timeline.model import Execution, Step
+from palm.sim.timeline.model import Execution, Step, Timeline
 from palm.sim.user_code.concurrency.callers import Callers
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.sim.user_code.origin import Message
@@ -72,6 +72,13 @@ def writes_at_other_places(call: Execution, killed: Iterable[Step]) -> list[Step
         if is_lasting_write(step) and step.is_done and not step.is_in_background:
             first.setdefault(place_of(step), step)
     return [step for place, step in first.items() if place not in known]
+
+
+def writes_beside(call: Execution, timeline: Timeline) -> list[Step]:
+    """Return the lasting writes of background threads during a call, which may be waiting for them."""
+    during = timeline.steps[call.steps[0].index : call.steps[-1].index]
+    background = (step for step in during if step.execution is None and step.instance == call.instance)
+    return [step for step in background if step.source and is_lasting_write(step)]
 
 
 def freeze_steps(call: Execution) -> list[Step]:

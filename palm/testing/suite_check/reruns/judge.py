@@ -92,7 +92,8 @@ class RerunJudge:
         for step in freezes[:MAX_FAULTS]:
             yield step, Point("pause", "before", step.kind, step.number, _UNTIL_THAWED_MS)
         others = calls.writes_at_other_places(self._call, kills[:MAX_FAULTS])
-        if missed := describe_places(map(function_place_of, others[MAX_FAULTS:])):
+        unreached = [*others[MAX_FAULTS:], *calls.writes_beside(self._call, self._normal.timeline)]
+        if missed := describe_places(map(function_place_of, unreached)):
             self._result.gaps.append(f"no kill was tried after {missed}")
         yield from ((step, _kill_after(step)) for step in others[:MAX_FAULTS])
 
