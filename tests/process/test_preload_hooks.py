@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="--preload needs
 HOOKS = """
 CALLS = []
 def hook(name):
-    return lambda: (CALLS.append([name, os.getpid()]), print("hook", name))
+    return lambda: (CALLS.append([name, os.getpid()]), print("hook", name, flush=True))
 os.register_at_fork(before=hook("before"), after_in_parent=hook("parent"), after_in_child=hook("child"))
 """
 
@@ -43,6 +43,23 @@ def test_hooks_run_in_the_template_once_for_each_worker(app: App, monkeypatch: p
     assert earlier_forks() == [0, 1]
     stop_cleanly(running)
     assert running.output.count("hook before") == running.output.count("hook parent") == 5
+
+
+def test_worker_keeps_the_line_buffering_that_its_hook_has_set(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    hook = "import sys; os.register_at_fork(after_in_child=lambda: sys.stdout.reconfigure(line_buffering=True))"
+    app.write("sys.stdout.line_buffering", hook)
+    running = app.start()
+    assert app.reports() == [True, True]
+    stop_cleanly(running)
+
+
+def test_program_that_replaces_fork_is_advised_to_use_a_hook(app: App) -> None:
+    app.write(top="real_fork = os.fork; os.fork = lambda: real_fork()")
+    running = app.start()
+    running.wait_for("do that with os.register_at_fork instead")
+    app.workers()
+    stop_cleanly(running)
 
 
 BUSY_THREAD = """

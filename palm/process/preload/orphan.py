@@ -14,10 +14,9 @@ import ctypes
 import errno
 import mmap
 import os
-import sys
 from array import array
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from operator import call, getitem
@@ -35,9 +34,11 @@ def fork_orphan(before_release: Callable[[], None]) -> int:
     The new process waits, ahead of its fork hooks, until this one has called `before_release`.
     """
     libc, python = ctypes.PyDLL(None, use_errno=True), ctypes.pythonapi
+    flush()  # or each worker would print the buffered output again
+    libc.fflush(None)
     first, second = array("q"), array("q")
     reader, writer = os.pipe()
-    with open(reader, "rb", 0), open(writer, "wb", 0) as release, mmap.mmap(-1, 16) as report, _flushed_output(libc):
+    with open(reader, "rb", 0), open(writer, "wb", 0) as release, mmap.mmap(-1, 16) as report:
         wait_for_release = partial(libc.read, reader, ctypes.create_string_buffer(1), ctypes.c_size_t(1))
         # The worker drops its copy of the writing end, so that its wait also ends if the template dies.
         in_worker = [partial(libc.dup2, reader, writer), wait_for_release, python.PyOS_AfterFork_Child]
@@ -64,20 +65,3 @@ def _fork(libc: ctypes.PyDLL, outcome: array[int], in_child: _Steps, in_parent: 
     result = map(getitem, [outcome], [0])  # lazy, so it is read after the fork
     branch = map({0: in_child}.get, result, [in_parent])
     return chain([fork], chain.from_iterable(branch))
-
-
-@contextmanager
-def _flushed_output(libc: ctypes.PyDLL) -> Iterator[None]:
-    """Keep each worker from printing the buffered output again, including the lines that fork hooks print."""
-    flush()
-    libc.fflush(None)
-    with ExitStack() as stack:
-        if not getattr(sys.stdout, "line_buffering", True):
-            stack.callback(_set_line_buffering, False)
-            _set_line_buffering(True)
-        yield
-
-
-def _set_line_buffering(is_on: bool) -> None:
-    with suppress(AttributeError, OSError, ValueError):  # the program has replaced or closed the stream
-        sys.stdout.reconfigure(line_buffering=is_on)  # type: ignore[union-attr]  # a TextIOWrapper has it

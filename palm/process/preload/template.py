@@ -17,6 +17,7 @@ import threading
 from dataclasses import replace
 from importlib import import_module
 from itertools import count
+from types import BuiltinFunctionType
 
 from palm.errors import BadRequest
 from palm.net.system import grpc_after_fork
@@ -79,6 +80,12 @@ def _check_program(program: Program, own_fd: int) -> None:
         say(
             f"palm: loading {program} has left {warning}: if that matters, open it in __init__ or on_start "
             "instead, or omit --preload",
+            logging.WARNING,
+        )
+    if not isinstance(os.fork, BuiltinFunctionType):
+        say(
+            f"palm: loading {program} has replaced os.fork, but --preload does not call the replacement: if it "
+            "prepares a new process, do that with os.register_at_fork instead, or omit --preload",
             logging.WARNING,
         )
 
