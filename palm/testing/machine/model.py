@@ -6,7 +6,8 @@ import inspect
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from types import MappingProxyType
+from functools import lru_cache
+from types import MappingProxyType, MethodType
 from typing import Any, NamedTuple
 
 from palm.core.application_errors import label_of
@@ -289,10 +290,20 @@ class Model:
 
 def _judges(method: Callable[..., object], call: Call) -> bool:
     """Whether a model's method has a parameter `result` that is not part of the payload."""
-    parameters = list(inspect.signature(method).parameters)
+    parameters = _parameters_of_method(method.__func__) if inspect.ismethod(method) else _parameters_of(method)
     if call.is_rpc:
         return "result" in parameters and "result" not in call.payload
     return "result" in parameters[1:]
+
+
+def _parameters_of(function: Callable[..., object]) -> list[str]:
+    return list(inspect.signature(function).parameters)
+
+
+@lru_cache(maxsize=256)
+def _parameters_of_method(function: Callable[..., object]) -> list[str]:
+    """Reading a signature takes as long as copying a small model, and each copy has its own bound methods."""
+    return _parameters_of(MethodType(function, object()))
 
 
 def _is_echo(returned: object, result: object) -> bool:

@@ -37,6 +37,12 @@ class Hall(Locking):
             self.store.put(f"seat/{buyer}", b"")
 
 
+class OpenHall(palm.RegisteredServer):
+    @palm.rpc
+    def buy(self, buyer: str) -> None:
+        self.store.put(f"seat/{buyer}", b"")
+
+
 class Users(Locking):
     @palm.rpc
     def register(self, user: str, request: str = "") -> None:

@@ -121,6 +121,26 @@ def test_races_follow_all_other_faults_and_get_one_run_for_three_examples(exampl
     assert re.search(rf"tried {examples // 12} of \d+ races that the model proposed", summary)
 
 
+def test_large_model_is_searched_with_fewer_calls():
+    def model_calls(padding):
+        made = []
+
+        class Counting(Seats):
+            def __init__(self):
+                self.buyers, self.padding = set(), padding
+
+            def buy(self, buyer):
+                made.append(buyer)
+                self.buyers.add(buyer)
+
+        buyers = [("buy", {"buyer": str(number)}) for number in range(20)]
+        machine = variant(HallUnderDelays, server=servers.OpenHall, model=Counting)
+        sweep_after(machine, buyers, {"buy": {"buyer": "a"}}, runs=2)
+        return len(made)
+
+    assert model_calls(bytes(500_000)) < model_calls(b"") / 2
+
+
 REQUESTS = {
     "free": lambda one: one,
     "unique id": lambda one: one | {"request": st.uuids().map(str)},

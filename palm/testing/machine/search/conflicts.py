@@ -26,6 +26,8 @@ from palm.testing.machine.snapshots import Snapshot
 
 FIRST_MODEL_CALLS, MODEL_CALLS_PER_EXAMPLE = 2_000, 80
 """How often the model's methods may be called. That takes a few percent of the time of the examples."""
+BYTES_PER_CALL = 2_000
+"""Each call copies the model, so one on a large state counts as several."""
 PAYLOADS_PER_FUNCTION = 12
 """How many payloads are tried in one state. Up to half are the example's own, which are likelier to succeed there."""
 PAIRS_PER_KIND = 4
@@ -92,7 +94,7 @@ class ConflictFinder:
             self._seen_states.add(key)
             model = Model(self._model_class)  # the example's own would take these calls for part of its history
             self._search(CallSequence(earlier, model, payloads))
-            self._model_calls_left -= len(model.transitions)
+            self._model_calls_left -= sum(1 + len(state.data) // BYTES_PER_CALL for state, _ in model.transitions)
 
     def races(self) -> list[CallSequence]:
         """Return one race of each kind, the most promising first."""
