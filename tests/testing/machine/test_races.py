@@ -252,10 +252,22 @@ OVERLAP = [(0, "pay", {}, ("delay", 4, 4)), (1, "ship", {}, None)]
 """The payment has written, but ends after the shipment."""
 
 
-def test_sweep_prefers_a_longer_sequence_to_one_that_needs_an_overlap():
+def test_sweep_tries_a_longer_sequence_if_the_shortest_needs_an_overlap():
     sweep = sweep_of_parcels(OVERLAP, [(0, "pay", {}, None), (0, "ship", {}, None)])
-    [shipping] = [sequence for path, sequence in sweep._sequences.items() if len(path.places) == 2]
-    assert [call.function.name for call in shipping.calls] == ["pay", "ship"]
+    assert sweep.run() is None
+    assert sweep.summary() == "the sweep tried 5 of 5 faults at commits and sends"
+
+
+def test_sweep_begins_with_the_shortest_sequence_although_a_call_has_overlapped_it():
+    """A bug may need the state after few calls."""
+    overlap = [(0, "pay", {}, ("delay", 4, 4)), (1, "pay", {}, None)]
+    sweep = sweep_of_parcels(overlap, [(0, "ship", {}, None), (0, "pay", {}, None)])
+    [paying] = [
+        one
+        for goal, one in sweep._sequences.items()
+        if goal.function == "pay" and goal.changes_model and not goal.places
+    ]
+    assert len(paying.calls) == 1
 
 
 def test_summary_names_a_line_inside_a_transaction_that_only_a_second_run_reached():

@@ -46,7 +46,7 @@ class CallSequence(NamedTuple):
     Attributes:
         payloads: All the payloads of the random example that the calls come from.
         rivals: The call, if any, that races the last one.
-        is_doubtful: Whether any other sequence is preferable, as if the last call's path may have needed an overlap.
+        is_doubtful: Whether the last call may have taken its path only because another overlapped it.
     """
 
     calls: list[Call]

@@ -93,6 +93,7 @@ class Sweep:
         """The places of all writes so far, and for each whether one was lasting."""
         self._tried_places = set[FunctionPlace]()
         self._limit_text = ""
+        self._races: list[CallSequence] = []
 
     def learn(self, steps: list[Step], example: Passed) -> None:
         """Note the paths, states and payloads of a random example."""
@@ -114,8 +115,8 @@ class Sweep:
         parts += filter(None, [self._limit_text, self._describe_missed_places()])
         if missed := self.planned - self.tried - len(self._queue):
             parts.append(f"{missed:,} of its faults could not be injected, or were rejected by `assume`")
-        if races := len(self._conflicts.races()):
-            parts.append(f"it also tried {self.raced:,} of {plural(races, 'race')} that the model proposed")
+        if self._races:
+            parts.append(f"it also tried {self.raced:,} of {plural(len(self._races), 'race')} that the model proposed")
         if self._undecided:
             parts.append(f"the model could not decide {self._undecided:,} of its histories")
         if names := ", ".join(sorted(self._planner.without_rival)):
@@ -206,15 +207,12 @@ class Sweep:
                 self._offer(refusal, CallSequence(cause, model, payloads, (last,)))
 
     def _offer_path(self, path: Path, sequence: CallSequence, example: Passed) -> None:
-        # No call overlaps a final one, which must not win for that reason if the probe would have to repeat it.
-        is_risky = any(map(self._planner.is_unrepeatable_final_call, sequence.calls))
-        sequence = sequence._replace(
-            is_doubtful=is_risky or needs_overlap(sequence.calls, example.history, example.model)
-        )
+        """The first round tries the shortest sequence, whose state a bug may need. The second tries the surest."""
         if path.stacks:
             self._offer(path.outline, sequence)
-        if not is_risky:
-            self._offer(path, sequence)
+        if path not in self._done and not any(map(self._planner.is_unrepeatable_final_call, sequence.calls)):
+            is_doubtful = needs_overlap(sequence.calls, example.history, example.model)
+            self._offer(path, sequence._replace(is_doubtful=is_doubtful))
 
     def _offer(self, goal: _Goal, sequence: CallSequence) -> None:
         is_wanted = goal not in self._done and sequence.is_better_than(self._sequences.get(goal))
@@ -242,6 +240,9 @@ class Sweep:
             faults = self._plan_faults(sequence, probe)
             self.planned += len(faults)
             self._queue = sorted(self._queue + faults, key=lambda fault: fault.rank)
+        for other in [other for other, sequence in self._sequences.items() if sequence.calls is whole.calls]:
+            if isinstance(other, Path):  # its probes would be the same
+                self._finish(other)
         self._finish(goal)
         return None
 
@@ -292,7 +293,8 @@ class Sweep:
 
     def _try_races(self) -> Failure | None:
         max_runs = self._runs + self._examples // EXAMPLES_PER_RACE_RUN
-        for race in self._conflicts.races():
+        self._races = self._conflicts.races()
+        for race in self._races:
             if self._runs >= max_runs:
                 return None
             short = race.shortened()
