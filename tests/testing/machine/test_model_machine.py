@@ -430,6 +430,23 @@ def test_a_report_shows_the_output_of_only_the_reported_run(tmp_path, name):
     assert re.findall(r"(\w+) of run (\d+)\.", report) == [(kind, number) for kind in ("stdout", "stderr", "log")]
 
 
+OWN_OUTPUT = """
+from hypothesis.stateful import run_state_machine_as_test
+
+def test_around():
+    print("printed " + "before")
+    TestAlone().runTest()
+    run_state_machine_as_test(Alone, settings=TestAlone.settings)
+    assert False
+"""
+
+
+def test_a_machine_keeps_the_earlier_output_of_the_test_that_runs_it(tmp_path):
+    (tmp_path / "test_counter.py").write_text(PROJECT + OWN_OUTPUT)
+    report = command(tmp_path, "pytest test_counter.py::test_around").stdout
+    assert "assert False" in report and "printed before" in report
+
+
 def test_pytest_shows_the_first_failure_at_once_and_steps_that_repeat_it(tmp_path):
     (tmp_path / "test_counter.py").write_text(PROJECT)
     done = command(tmp_path, "pytest test_counter.py")
