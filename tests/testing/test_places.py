@@ -270,6 +270,50 @@ def test_check_all_kills_after_a_place_that_follows_a_long_loop_in_the_same_help
     assert "error: lost effect in shop.place" in check(tmp_path, "--palm-check-all test_shop.py").output
 
 
+def test_kills_at_other_places_cause_no_warning_about_runs_that_end_early(load, slow_runs, recwarn):
+    shop = load(
+        source("helper", has_bug=False).replace(
+            "@palm.rpc\n    def place", "@palm.rpc(at_most_once=True)\n    def place"
+        )
+    )
+    explore(faults=["kill", "delay"])(lambda sim: order(shop, sim, count=1))()
+    assert sum(run.is_error_expected for run in slow_runs) > len(slow_runs) / 2
+    assert not [warning for warning in recwarn if "most runs" in str(warning.message)]
+
+
+COUNTING_CLOCK = """
+from palm.testing.suite_check.reruns import planner
+
+planner.runs, real_rerun = [], planner.rerun  # a global of this module would be reset after each run
+planner.rerun = lambda *arguments: planner.runs.append(None) or real_rerun(*arguments)
+planner.cpu_time_s = lambda: len(planner.runs)
+"""
+SECOND_FUNCTION = """
+class Hook(palm.RegisteredServer):
+    def receive(self, key: str) -> None:
+        if add("received"):
+            add("published")
+"""
+SECOND_TEST = """
+def test_hook(sim):
+    setup(sim)
+    sim.serve(shop.Hook, instances=2)
+    sim.client().call("hook.receive", "a")
+"""
+
+
+def test_check_all_checks_every_function_before_the_other_places_of_any(tmp_path):
+    """The budget is in runs. Both functions need 34 for their first rounds, and the first 11 more for its places."""
+    loop = "        for index in range(12):\n            await asyncio.to_thread(add, str(index))\n"
+    fixed = source("to_thread", has_bug=False).replace("place(self) -> None:\n", f"place(self) -> None:\n{loop}")
+    (tmp_path / "shop.py").write_text(fixed + SECOND_FUNCTION)
+    (tmp_path / "test_shop.py").write_text(COUNTING_CLOCK + PLAIN_TEST + SECOND_TEST)
+    found = check(tmp_path, "--palm-check-all --palm-check-budget 38 test_shop.py")
+    assert "error: lost effect in hook.receive" in found.output
+    assert "partly checked: shop.place: no kill was tried after" in found.output
+    assert "Checked 2 of 2 functions" in found.summary
+
+
 # -- writes that a search cannot reach ---------------------------------------------------------------------------------
 
 
@@ -374,6 +418,9 @@ def test_lasting_writes_in_postgres(is_followed, load):
         "SELECT count(*) FROM marks WHERE name IN (lower('A'))": False,
         "SELECT claim('a')": is_followed,
         "SELECT * FROM public.CLAIM ('a')": is_followed,
+        "SELECT to_regprocedure('late()')": False,
+        "CREATE FUNCTION late() RETURNS int LANGUAGE sql AS 'SELECT 1'": True,
+        "SELECT late()": is_followed,
         "DELETE FROM marks WHERE false": True,
         "BEGIN": False,
         "SELECT claim('b')": False,

@@ -101,8 +101,10 @@ class Coverage:
     runs: int = 0
     expected_errors: Counter[str] = field(default_factory=Counter)
     """The number of runs that ended with an acceptable error, by the name of that error."""
-    interrupted_requests: int = 0
-    """How many of those errors were those of a request to a web application."""
+    early_ends: int = 0
+    """How many of those runs count towards a warning: not those of a web request's error, nor `place_runs`."""
+    place_runs: int = 0
+    """The number of runs that were made only to give a place its kill."""
     excused_runs: int = 0
     """The number of runs that failed before a task's redelivery, and passed when the test was held until then."""
     messages_affected: int = 0
@@ -239,6 +241,8 @@ class Search:
         if candidate.killed_line is not None:
             coverage.killed_lines.add(candidate.killed_line)
         self.place_kills.note_tried(candidate.plan)
+        is_for_place = isinstance(candidate.group, PlaceGroup)
+        coverage.place_runs += is_for_place
         coverage.seeds_tried += faults == 0
         is_pair, is_complete = type(candidate.group) is PairGroup, 0 < faults == len(run.injected)
         is_reroute = faults == 1 and run.plan.points[0].fault == REROUTE
@@ -253,7 +257,8 @@ class Search:
             coverage.points -= 1  # the injector spared a store's last replica
         if run.error is not None and run.is_error_expected:
             coverage.expected_errors[label_of(run.error)] += 1
-            coverage.interrupted_requests += any(isinstance(cause, ExplainedByFault) for cause in causes(run.error))
+            is_request = any(isinstance(cause, ExplainedByFault) for cause in causes(run.error))
+            coverage.early_ends += not is_request and not is_for_place
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if run.plan == self._probe and run.is_error_expected:
             self._put_delays_first()

@@ -153,6 +153,8 @@ class Checker:
                 probing_runs += trials.runs - runs
                 self._plan(ranked_workloads(prober.catalog))
             self._found.is_complete = True
+        if self._only_required and prober.is_finished and not self._required_turns:
+            self._found.is_complete = True  # a note names the places whose kills did not fit
         self._found.saved_failures = prober.saved_failures
         self._found.refusing_functions = prober.refusing_functions
         report = self.report(prober.catalog.selected)

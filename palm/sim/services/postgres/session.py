@@ -14,6 +14,7 @@ from palm.sim.services.postgres import sql
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.wire import Message, pop_messages, pop_opening
+from palm.sim.services.postgres.writing_functions import note_definitions
 from palm.sim.services.service import Client, ServiceRequest
 from palm.sim.user_code.effects import Statement
 
@@ -65,7 +66,8 @@ class Session:
         messages, self._messages = self._messages[: ends[-1]], self._messages[ends[-1] :]
         executed = self._read_statements(messages)
         statements: list[Statement] = [(text.readable, values) for text, values in executed]
-        writes = any(text.writes for text, _ in executed)
+        if writes := any(text.writes for text, _ in executed):
+            note_definitions(statements)
         description = "; ".join(
             f"{text} {reprlib.repr(values)}" if values else text for text, values in statements[:_MAX_SHOWN_STATEMENTS]
         )

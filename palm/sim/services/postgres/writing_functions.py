@@ -10,6 +10,7 @@ from palm.sim.user_code.effects import Statement
 from palm.sim.user_code.environment import outside_user_code
 
 _CALL = re.compile(r'\b(\w+)"?\s*\(')
+_DEFINITION = re.compile(r'(?i)\bFUNCTION\s+(?:[\w"]+\.)?"?(\w+)')
 
 _can_write: dict[str, bool] | None = None
 """The names that have been looked up. Each lookup needs a new connection, so a search remembers them for all runs."""
@@ -23,6 +24,14 @@ def recognizing_writing_functions() -> Iterator[None]:
         yield
     finally:
         _can_write = earlier
+
+
+def note_definitions(statements: Sequence[Statement]) -> None:
+    """Look a function up again after its definition, because a program may first have asked whether it exists."""
+    for text, _ in statements if _can_write else ():
+        for name in map(str.lower, _DEFINITION.findall(text)):
+            if _can_write and _can_write.get(name) is False:
+                del _can_write[name]
 
 
 def calls_writing_function(statements: Sequence[Statement], look_up: Callable[[], Collection[str]]) -> bool:

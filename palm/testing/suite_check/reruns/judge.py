@@ -7,10 +7,10 @@ fault is injected before the function starts: if the test fails then too, it rel
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
-from palm.sim.places import describe_places, function_place_of
+from palm.sim.places import FunctionPlace, describe_places, function_place_of
 from palm.sim.timeline.model import RETURN, Step
 from palm.testing.findings.outcomes import Masks
 from palm.testing.injection.plan import Point
@@ -30,11 +30,16 @@ class RerunJudge:
     """Checks one kind of call, and adds its findings and gaps to `result`. Raises NotChecked if it cannot.
 
     `rerun` must cache its results, because the same runs serve as references many times.
+
+    Attributes:
+        verdicts: Those of the findings, including the `earlier` ones of the same call.
+        unkilled: The places of the call that have had no kill yet.
     """
 
-    def __init__(self, rerun: Callable[[Variant], Rerun], result: Result) -> None:
+    def __init__(self, rerun: Callable[[Variant], Rerun], result: Result, earlier: Iterable[RerunVerdict] = ()) -> None:
         self._rerun, self._result = rerun, result
-        self._verdicts: list[RerunVerdict] = []
+        self.verdicts = list(earlier)
+        self.unkilled: list[FunctionPlace] = []
         for has_spare in (True, False):
             self._normal = rerun(Variant(has_spare=has_spare))
             call = self._normal.calls.first_of_each_kind().get(result.request_kind)
@@ -58,13 +63,30 @@ class RerunJudge:
         if problem := _why_useless(self._twice, end):
             raise NotChecked(problem)
         for step, fault in [(end, _kill_after(end)), *self._faults_at_writes()]:
-            run = self._with(fault)
-            if problem := _why_useless(run, step):
-                self._result.gaps.append(problem)
-            elif fault.fault == "pause" and self._has_failed_bystander(run):
-                self._result.gaps.append("another message failed during a freeze, perhaps while waiting for a lock")
-            elif (verdict := self._judge(run, fault)) is not None:
-                self._add(verdict)
+            self._try(step, fault)
+        self.unkilled = list(map(function_place_of, self._writes_at_other_places()))
+        if missed := describe_places(map(function_place_of, calls.writes_beside(call, self._normal.timeline))):
+            self._result.gaps.append(f"no kill was tried after {missed}")
+
+    def check_other_places(self, unkilled: list[FunctionPlace]) -> None:
+        """Try the kills that `check` has left out, and remove their places from `unkilled`."""
+        end = next(step for step in self._call.steps if step.kind == RETURN)
+        self._twice = self._with(_kill_after(end))
+        for step in self._writes_at_other_places()[:MAX_FAULTS]:
+            self._try(step, _kill_after(step))
+            unkilled[:] = [place for place in unkilled if place != function_place_of(step)]
+
+    def _writes_at_other_places(self) -> list[Step]:
+        return calls.writes_at_other_places(self._call, calls.kill_steps(self._call)[:MAX_FAULTS])
+
+    def _try(self, step: Step, fault: Point) -> None:
+        run = self._with(fault)
+        if problem := _why_useless(run, step):
+            self._result.gaps.append(problem)
+        elif fault.fault == "pause" and self._has_failed_bystander(run):
+            self._result.gaps.append("another message failed during a freeze, perhaps while waiting for a lock")
+        elif (verdict := self._judge(run, fault)) is not None:
+            self._add(verdict)
 
     def _has_failed_bystander(self, run: Rerun) -> bool:
         """Whether another message raised a new exception during the freeze. Even a correct lock can time out."""
@@ -76,9 +98,9 @@ class RerunJudge:
 
     def _add(self, verdict: RerunVerdict) -> None:
         """Add a finding, unless it is an earlier one that another fault has provoked again."""
-        as_serious = (other for other in self._verdicts if other.is_error >= verdict.is_error)
+        as_serious = (other for other in self.verdicts if other.is_error >= verdict.is_error)
         if not any(verdict.kind == other.kind or verdict.places <= other.places for other in as_serious):
-            self._verdicts.append(verdict)
+            self.verdicts.append(verdict)
             self._result.findings.append(finding_of(verdict, self._result.endpoints[0]))
 
     def _faults_at_writes(self) -> Iterator[tuple[Step, Point]]:
@@ -91,11 +113,6 @@ class RerunJudge:
         yield from ((step, _kill_after(step)) for step in kills[:MAX_FAULTS])
         for step in freezes[:MAX_FAULTS]:
             yield step, Point("pause", "before", step.kind, step.number, _UNTIL_THAWED_MS)
-        others = calls.writes_at_other_places(self._call, kills[:MAX_FAULTS])
-        unreached = [*others[MAX_FAULTS:], *calls.writes_beside(self._call, self._normal.timeline)]
-        if missed := describe_places(map(function_place_of, unreached)):
-            self._result.gaps.append(f"no kill was tried after {missed}")
-        yield from ((step, _kill_after(step)) for step in others[:MAX_FAULTS])
 
     def _judge(self, run: Rerun, fault: Point) -> RerunVerdict | None:
         normal, start = self._normal, self._call.steps[0]

@@ -6,13 +6,14 @@ import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import chain
+from typing import NamedTuple
 
 from palm.sim.cluster import ServerSpec
-from palm.sim.places import following_places
+from palm.sim.places import FunctionPlace, describe_places, following_places
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.user_code.patching.patches import patched
 from palm.testing.injection.injector import MIN_HANG_CPU_S, Limits
@@ -20,6 +21,7 @@ from palm.testing.injection.runner import GC_THRESHOLDS
 from palm.testing.simulate import Simulation
 from palm.testing.suite_check.ledger import Ledger
 from palm.testing.suite_check.reruns.calls import Calls, writes_of, writing_queries_of
+from palm.testing.suite_check.reruns.findings import RerunVerdict
 from palm.testing.suite_check.reruns.judge import RerunJudge
 from palm.testing.suite_check.reruns.runs import RepeatableTest, Rerun, RerunSubject, Variant, outside_contact, rerun
 from palm.testing.suite_check.results import BUDGET_SPENT, NotChecked, Result
@@ -41,6 +43,15 @@ class WatchedTest:
     results: dict[RerunSubject, list[Result]] = field(default_factory=dict)
 
 
+class _Unfinished(NamedTuple):
+    """A checked call, some of whose places have had no kill."""
+
+    subject: RerunSubject
+    first: Result
+    verdicts: list[RerunVerdict]
+    unkilled: list[FunctionPlace]
+
+
 class Planner:
     """Implements `palm.testing.simulate.Observer` for the tests' own runs, and changes nothing in them."""
 
@@ -52,6 +63,7 @@ class Planner:
         self._planned: dict[RerunSubject, list[Result]] = {}
         self._outlines: dict[str, str | None] = {}
         """The outline of each kind of call, or None if only its queries write."""
+        self._unfinished: list[_Unfinished] = []
         self._attempts = Counter[tuple[str, str]]()
         self._began_s = 0.0
 
@@ -137,7 +149,7 @@ class Planner:
             self._planned.setdefault(subject, []).append(result)
 
     def _check_planned(self) -> None:
-        """Check one kind of call for each outline first, so that their variants use only the rest of the budget."""
+        """Check one kind of call for each outline first, so that the other places use only the rest of the budget."""
         first_kinds: dict[str, str] = {}
         for result in chain.from_iterable(self._planned.values()):
             if (outline := self._outlines[result.request_kind]) is not None:
@@ -145,8 +157,18 @@ class Planner:
         for kinds in (set(first_kinds.values()), self._outlines.keys()):
             for subject, results in self._planned.items():
                 self._check_subject(subject, results, kinds)
+        for unfinished in self._unfinished:
+            self._check_other_places(unfinished)
+        self._unfinished.clear()
 
     def _check_subject(self, subject: RerunSubject, results: list[Result], kinds: Collection[str]) -> None:
+        run = self._rerunner(subject)
+        with following_places():
+            for result in [result for result in results if result.request_kind in kinds]:
+                self._check_call(subject, run, result)
+                results.remove(result)
+
+    def _rerunner(self, subject: RerunSubject) -> Callable[[Variant], Rerun]:
         prepare = cache(subject.test.prepare)
 
         @cache
@@ -155,24 +177,34 @@ class Planner:
             gc.collect(1)
             return rerun(subject, prepare(), variant)
 
-        with following_places():
-            for result in [result for result in results if result.request_kind in kinds]:
-                self._check_call(run, result)
-                results.remove(result)
+        return run
 
-    def _check_call(self, run: Callable[[Variant], Rerun], result: Result) -> None:
+    def _check_call(self, subject: RerunSubject, run: Callable[[Variant], Rerun], result: Result) -> None:
         claim = "reruns", result.request_kind
         if not self._ledger.claim(*claim):
             return
         self._began_s = cpu_time_s()
         try:
-            RerunJudge(run, result).check()
+            judge = RerunJudge(run, result)
+            judge.check()
+            if judge.unkilled:
+                self._unfinished.append(_Unfinished(subject, result, judge.verdicts, judge.unkilled))
         except NotChecked as error:
             result.reason = str(error)
         except Exception as error:  # whatever has gone wrong, the tests keep their results
             result.reason = f"rerunning its test failed with {type(error).__name__}"
         if result.reason:
             self._ledger.release(*claim)
+        result.cpu_s = cpu_time_s() - self._began_s
+        self._ledger.add(result)
+
+    def _check_other_places(self, call: _Unfinished) -> None:
+        result = Result(call.first.test, call.first.endpoints, call.first.request_kind, is_function=True)
+        self._began_s = cpu_time_s()
+        with suppress(Exception), following_places():  # as when the budget ends; the call stays checked
+            RerunJudge(self._rerunner(call.subject), result, call.verdicts).check_other_places(call.unkilled)
+        if call.unkilled:
+            result.gaps.append(f"no kill was tried after {describe_places(call.unkilled)}")
         result.cpu_s = cpu_time_s() - self._began_s
         self._ledger.add(result)
 
