@@ -84,13 +84,17 @@ class FileCall(Struct, tag="file call"):
 
 
 class FileResult(Struct, omit_defaults=True):
-    """The result of an operation. After `Stat`, `size` is None if the file does not exist. A `Group` has `results`."""
+    """The result of an operation. After `Stat`, `size` is None if the file does not exist. A `Group` has `results`.
+
+    `read_ns` is the time that the client took to read a local input file. Clients of 0.15.0 do not report it.
+    """
 
     data: bytes = b""
     size: int | None = None
     etag: str = ""
     error: str = ""
     results: list[FileResult] = []
+    read_ns: Unsigned = 0
 
 
 class FileReply(Struct, tag="file reply"):

@@ -86,7 +86,8 @@ def test_group_allows_only_what_its_operations_would_alone(grant):
     files = [FileName(None, name) for name in (b"b.csv", b"a.csv", b"../secret")]
     operations = [one for file in files for one in (Stat(file), Read(file, 0, 9))]
     results = grant.perform(Group(operations)).results
-    assert results == list(map(grant.perform, operations))
+    alone = map(grant.perform, operations)
+    assert [replace(result, read_ns=0) for result in results] == [replace(result, read_ns=0) for result in alone]
     assert [not result.error for result in results] == [False, False, True, True, False, False]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 import zipfile
 from random import Random
 
@@ -15,7 +16,7 @@ from palm.sim.draws import Fixed
 from palm.sim.rules import Link
 from palm.testing import Simulation
 from palm.wire.shipping import Group, Read, Stat
-from tests.connectors.direct_servers import Shop
+from tests.connectors.direct_servers import Invoice, Order, Shop
 from tests.direct.test_shipped_jobs import Copier, before_each_operation, bill, billed_ids, copy_files
 from tests.support.examples_from_seeds import random_examples
 
@@ -43,12 +44,16 @@ def calls(sim, monkeypatch):
     return received
 
 
+def operations_in(calls):
+    return [one for call in calls for one in (call.operations if isinstance(call, Group) else [call])]
+
+
 def test_small_files_need_few_calls_and_each_is_read_and_checked_once(sim, calls):
     sim.serve(Shop, service_s=0.0001)
     bill(sim, source="in")
     assert billed_ids(sim) == [*range(FILES)]
-    assert len(calls) < FILES / 5
-    operations = [one for call in calls for one in (call.operations if isinstance(call, Group) else [call])]
+    assert len(calls) < FILES / 2  # without groups, each file needs two
+    operations = operations_in(calls)
     for kind in Read, Stat:
         names = [operation.file.name for operation in operations if isinstance(operation, kind)]
         assert sorted(names) == [b"%03d.csv" % number for number in range(FILES)]
@@ -120,6 +125,60 @@ def test_slow_function_may_have_its_finished_files_removed(sim, calls):
     bill(sim, source="in")
     assert billed_ids(sim) == [*range(FILES)]
     assert sim.count("handling") == FILES
+
+
+def test_slow_function_repeats_no_row_if_a_file_grows_shortly_before_it_is_reached(sim, calls):
+    sim.serve(Shop, service_s=0.01)
+    sim.when("handling", lambda _: write(sim, 55, [55, FILES]), nth=50)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES + 1)]
+    assert sim.count("handling") == FILES + 1
+
+
+def test_slow_function_keeps_its_rows_if_a_file_is_removed_shortly_before_it_is_reached(sim, calls):
+    sim.serve(Shop, service_s=0.01)
+    sim.when("handling", lambda _: (sim.folder / "in/055.csv").unlink(), nth=50)
+    with pytest.raises(JobChanged, match=r"055\.csv in .* removed"):
+        bill(sim, source="in")
+    assert billed_ids(sim) == [*range(55)]
+
+
+def test_slow_function_on_a_distant_worker_has_each_file_read_and_checked_once(sim, calls):
+    sim.serve(Shop, service_s=0.2)
+    client = sim.client()
+    sim.link("client <-> shop[0]", Link(Fixed(50_000_000)))
+    bill(sim, client, source="in")
+    assert billed_ids(sim) == [*range(FILES)]
+    for kind in Read, Stat:  # the end of a turn may repeat a few
+        assert sum(isinstance(operation, kind) for operation in operations_in(calls)) <= FILES + 5
+
+
+def test_function_that_becomes_slow_stops_using_groups(sim, calls):
+    class Slowing(Shop):
+        def bill(self, order: Order) -> Invoice | None:
+            if order.id >= 30:
+                time.sleep(0.1)
+            return super().bill(order)
+
+    sim.serve(Slowing, name="shop", service_s=0.0001)
+    bill(sim, source="in")
+    single_reads = [call.file.name for call in calls if isinstance(call, Read)]
+    assert b"030.csv" not in single_reads and b"099.csv" in single_reads
+
+
+@pytest.mark.parametrize(("read_s", "max_files"), [(0.02, 1), (0.002, 10)])
+def test_slow_disk_is_not_given_many_files_to_read_one_after_another(sim, calls, monkeypatch, read_s, max_files):
+    read = ServedSource.read
+
+    def read_slowly(*arguments):
+        time.sleep(read_s)  # simulated time
+        return read(*arguments)
+
+    monkeypatch.setattr(ServedSource, "read", read_slowly)
+    sim.serve(Shop, service_s=0.0001)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES)]
+    assert max(len(operations_in([call])) for call in calls) <= max_files
 
 
 @random_examples(4)

@@ -28,7 +28,7 @@ MAX_THREADS = 16
 """How many calls use the storage at once. A bucket needs several, because each request waits for a round trip."""
 
 MAX_UNGROUPED_FILES = 16
-"""A split with no more files gains little from groups. Nor does a remote source, whose requests must overlap."""
+"""Workers may use a `Group` only for a split with more files than this. A smaller split would save few calls."""
 
 
 class _Received(NamedTuple):
@@ -66,12 +66,14 @@ class FileServer:
         self._engine.inbox.file_servers[token] = partial(self._on_call, grant)
         if self._is_closed:  # on another thread, which may have missed this split
             self._revoke(token, grant)
+        # A group's operations run one after another, and the requests to a remote source must overlap.
+        takes_groups = self._source.location.is_local and len(request.split.ranges) > MAX_UNGROUPED_FILES
         shipping = Shipping(
             token=token,
             source=_place_of(self._source.location),
             sinks=[_place_of(sink.location) for sink in self._sinks],
             window_bytes=IN_TRANSIT_BYTES // max(1, workers),
-            takes_groups=self._source.location.is_local and len(request.split.ranges) > MAX_UNGROUPED_FILES,
+            takes_groups=takes_groups,
         )
         targets = [replace(target, url=without_secrets(target.url)) for target in request.targets]
         return replace(request, shipping=shipping, url=without_secrets(request.url), targets=targets)

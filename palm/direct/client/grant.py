@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import threading
+import time
 from typing import Sequence
 
 from palm.connectors.files.storage.locations import error_text
@@ -67,7 +68,9 @@ class Grant:
             case Stat(file) if file in self._inputs:
                 return self._source.stat(self._inputs[file])
             case Read(file, start, size) if file in self._inputs:
-                return FileResult(self._source.read(self._inputs[file], start, size))
+                began_at = time.monotonic_ns()
+                data = self._source.read(self._inputs[file], start, size)
+                return FileResult(data, read_ns=time.monotonic_ns() - began_at if self._source.location.is_local else 0)
             case Read(file, start, size) if self._hidden_file(file) in self._tables:
                 sink, name = self._hidden_file(file)
                 return FileResult(self._sinks[sink].read(name, start, size))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from statistics import median_high
 from typing import NamedTuple
 
 from palm.core.message import Status
@@ -23,6 +24,9 @@ from palm.wire.monitoring import encode_file_message
 from palm.wire.shipping import MAX_CALLS, FileCall, FileReply, FileResult, Group, Operation, Read, Write
 
 PROBE_INTERVAL_NS = 250_000_000
+
+MEASURED_READS = 8
+"""How many of the latest reads give the speed of the client's storage. A busy client can delay a single one."""
 
 _CLOSED = FileResult(error="the attempt has ended")
 
@@ -62,12 +66,15 @@ class FileChannel:
     Attributes:
         ending: The status for the split's message, if it was cancelled or its client was lost during a transfer.
         has_failed: Whether the client has reported an error of its storage.
+        client_read_ns: The median time that the latest reads took in the client, or 0 before the first.
     """
 
     def __init__(self, worker: Worker, message: SplitMessage, shipping: Shipping) -> None:
         job = message.effect.batch.header.job
         self.ending: Status | None = None
         self.has_failed = False
+        self.client_read_ns = 0
+        self._read_times_ns = deque[int](maxlen=MEASURED_READS)
         self.read_window, self.write_window = worker.windows_for(job)
         self._worker = worker
         self._instance = worker.instance
@@ -131,12 +138,19 @@ class FileChannel:
             transfer, sent_at, in_transit_bytes = self._sent.pop(reply.number)
             transfer.window.record(transfer.size_bytes, self._host.now() - sent_at - reply.held_ns, in_transit_bytes)
             self.has_failed |= bool(reply.result.error)
+            self._record_reads(reply.result)
             transfer.finish(reply.result)
             self._instance.note_split_transfer()
         lost = [number for number in self._sent if number < reply.number and number not in reply.pending]
         for number in reversed(lost):
             self._queued.appendleft(self._sent.pop(number).transfer)
         self._send_queued()
+
+    def _record_reads(self, result: FileResult) -> None:
+        """A reply's `held_ns` would include the wait behind other calls, which is longest when groups help most."""
+        if times_ns := [one.read_ns for one in result.results or [result] if one.data]:
+            self._read_times_ns.extend([sum(times_ns) // len(times_ns)] * len(times_ns))
+            self.client_read_ns = median_high(self._read_times_ns)
 
     def _set_timer(self) -> None:
         if self._sent and self._timer is None:

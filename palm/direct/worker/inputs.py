@@ -27,7 +27,7 @@ from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
 
 CHECK_INTERVAL_S = 0.05
-"""Only files that end this soon after the last check wait for a group, so a slow function's are checked at once."""
+"""A file that ends this long after the previous check is checked at once, without waiting for its group to fill."""
 
 _Check = BackgroundCall[dict[str, FileInfo | None]]
 
@@ -107,7 +107,7 @@ class SplitInput:
         if not self._location.has_growing_files:
             return
         self._next_check.append(file_range)
-        is_full = len(self._next_check) == self._location.max_group_files
+        is_full = len(self._next_check) >= self._small_files.group_files
         if is_full or time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
             self._start_check()
             self._finish_checks(keep=self._location.max_requests)

@@ -90,12 +90,14 @@ class _ShippedSource(_ShippedLocation, InputLocation):
         self.has_growing_files = not storage.place.has_buckets
         super().__init__(url, cache, {})
 
+    @property
+    def read_s(self) -> float:
+        return self.fs.channel.client_read_ns / 1e9
+
     def file_info(self, name: str) -> FileInfo | None:
         return _info_in(self.fs.channel.start(Stat(self.fs.file_named(name))).wait(), name)
 
     def download_group(self, files: Sequence[FileInfo]) -> dict[str, bytes]:
-        if len(files) < 2:
-            return super().download_group(files)
         piece_bytes = self.fs.channel.read_window.piece_bytes
         pieces = [
             (file.name, Read(self.fs.file_named(file.name), start, min(piece_bytes, size - start)))

@@ -4,35 +4,36 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from math import ceil, inf
+from math import inf
 from typing import Hashable, Sequence
 
 from palm.connectors.files.storage.block_cache import BLOCK_BYTES
-from palm.connectors.files.storage.downloads import is_current
+from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo
 from palm.connectors.files.storage.read_ahead import Download, ReadAhead, is_recent, small_file_bytes
 from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
 from palm.direct.worker.file_access import FileAccess
+from palm.direct.worker.group_size import GroupSize
 from palm.direct.worker.storage import InputLocation
 from palm.direct.worker.worker import BucketAnswers, Worker
 
 MIN_TURN_FILES = 4
 """The window that the end of a turn leaves, because a turn continues until its first row has ended."""
 
-MAX_GROUP_BYTES = 256 << 10
-"""The size of a group of several files. A turn that ends early has downloaded the rest of its group in vain."""
-
 
 class SmallFiles:
     """The downloads of one attempt. A file that has been cut or begun is left to be read in ranges.
 
-    The unit of the read-ahead is a group of consecutive files, which is one file unless the location can fetch several.
+    Attributes:
+        group_files: How many files may share a call to the client at present.
     """
 
     def __init__(
         self, worker: Worker, access: FileAccess, request: SplitRequest, location: InputLocation, known: BucketAnswers
     ) -> None:
+        self.group_files = 1
+        self._group_size = GroupSize(location)
         self._known = known
         self._downloaded_at = known.downloaded_at
         self._worker = worker
@@ -41,13 +42,8 @@ class SmallFiles:
         self._location = location
         self._ranges = {file_range.file: file_range for file_range in request.split.ranges}
         max_bytes = small_file_bytes(selects_columns="select" in request.options)
-        self._files = list(map(_listed_file, request.split.ranges))
-        groups = _grouped(self._files, location.max_group_files)
-        self._groups = {group[0].name: group for group in groups}
-        """Each group, by the name of its first file."""
-        self._group_numbers = [number for number, group in enumerate(groups) for _ in group]
-        self._read_ahead = ReadAhead(location, list(map(_as_one_file, groups)), self._fetch, max_bytes)
-        self._taken_group: Download[set[str]] | None = None
+        files = list(map(_listed_file, request.split.ranges))
+        self._read_ahead = ReadAhead(location, files, self._fetch, max_bytes, self._fetch_group)
         self._taken = deque[FileInfo]()
         self._began_at = time.monotonic()
 
@@ -61,14 +57,15 @@ class SmallFiles:
         `max_files` comes from `BlockSize.max_files_ahead`.
         """
         self._location.downloaded = {}
-        file, number = self._files[index], self._group_numbers[index]
-        if index == 0 or number != self._group_numbers[index - 1]:
-            reachable = self._estimate_reachable_files(index)
-            later_files = min(reachable, max_files or reachable) - 1
-            self._taken_group = self._read_ahead.take(number, 1 + ceil(later_files / len(self._groups[file.name])))
-        taken = self._taken_group
-        if taken is None or file.name not in taken.value:
+        reachable = self._estimate_reachable_files(index)
+        window_files = min(reachable, max_files or reachable)
+        self._group_size.end_file()
+        self.group_files = self._group_size.next_files(window_files)
+        taken = self._read_ahead.take(index, window_files, self.group_files)
+        self._group_size.begin_file()
+        if taken is None:
             return None
+        file = taken.value
         self._taken.append(file)
         # Only rows that still wait for the function can be left to the next turn.
         while len(self._taken) > 2 * (max_files or 1):
@@ -77,7 +74,7 @@ class SmallFiles:
         if blocks is None:  # other splits have needed the room
             return None
         self._location.downloaded = {file.name: b"".join(blocks)}
-        return Download(file, taken.began_at, taken.ended_at)
+        return taken
 
     def release(self, rest: Sequence[InputSplit]) -> None:
         """Drop the files from the cache that have no rows left, and leave the window for the next split."""
@@ -98,19 +95,22 @@ class SmallFiles:
         elapsed_s = max(time.monotonic() - self._began_at, 1e-6)
         return max(MIN_TURN_FILES, round(done_files * (self._request.run_s - elapsed_s) / elapsed_s))
 
-    def _fetch(self, group: FileInfo) -> set[str]:
-        """Download a group into the cache, and return the names of the files that have their listed versions there."""
-        files = self._groups[group.name]
+    def _fetch(self, file: FileInfo) -> FileInfo:
+        self._access.check_name(self._request.url, self._location, file.name)
+        if self._cached_blocks(file) is not None and self._is_current(file):
+            return file
+        self._store(file, download(self._location, file, 0, file.size or 0))
+        return file
+
+    def _fetch_group(self, files: Sequence[FileInfo]) -> dict[str, FileInfo]:
+        """Download even the files that are in the cache, because asking about each would cost more."""
         for file in files:
             self._access.check_name(self._request.url, self._location, file.name)
-        # Asking about each file of a group would cost more than downloading them again.
-        if len(files) == 1 and self._cached_blocks(files[0]) is not None and self._is_current(files[0]):
-            return {files[0].name}
         contents = self._location.download_group(files)
-        for file in files:
-            if file.name in contents:
-                self._store(file, contents[file.name])
-        return set(contents)
+        arrived = {file.name: file for file in files if file.name in contents}
+        for name, file in arrived.items():
+            self._store(file, contents[name])
+        return arrived
 
     def _store(self, file: FileInfo, content: bytes) -> None:
         for offset, key in self._block_keys(file).items():
@@ -136,24 +136,6 @@ class SmallFiles:
 
 def content_key(access: FileAccess, request: SplitRequest, file_range: FileRange) -> Hashable:
     return access.scope, request.prefix, file_range.name, file_range.version
-
-
-def _grouped(files: Sequence[FileInfo], max_files: int) -> list[list[FileInfo]]:
-    groups: list[list[FileInfo]] = []
-    group_bytes = inf
-    for file in files:
-        size_bytes = inf if file.size is None else file.size
-        if group_bytes + size_bytes > MAX_GROUP_BYTES or len(groups[-1]) == max_files:
-            groups.append([])
-            group_bytes = 0
-        groups[-1].append(file)
-        group_bytes += size_bytes
-    return groups
-
-
-def _as_one_file(group: Sequence[FileInfo]) -> FileInfo:
-    """Describe a group for `ReadAhead`."""
-    return group[0] if len(group) == 1 else group[0]._replace(size=sum(file.size or 0 for file in group))
 
 
 def _listed_file(file_range: FileRange) -> FileInfo:

@@ -38,7 +38,7 @@ class InputLocation(Location):
     """Whether a file that was downloaded whole may have been incomplete. An object in a bucket never is."""
 
     max_group_files = 1
-    """How many files to pass to `download_group` and `check_group` at once."""
+    """The most files to pass to `download_group` and `check_group` at once."""
 
     def __init__(self, url: str, cache: BlockCache, known_directories: dict[str, bool]) -> None:
         super().__init__(url, {}, known_directories=known_directories)
@@ -58,6 +58,11 @@ class InputLocation(Location):
 
     def shared_file(self) -> CachedFile:
         return CachedFile(self._file, self._cache, self._key)
+
+    @property
+    def read_s(self) -> float:
+        """The time that each file adds to `download_group`, if that has been measured, and otherwise 0."""
+        return 0.0
 
     def download_group(self, files: Sequence[FileInfo]) -> dict[str, bytes]:
         """Return the listed versions of whole files by name. It may leave out one that fails, instead of raising."""
