@@ -12,16 +12,16 @@ docs/internals/searches.md defines the terms.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from math import inf
 from typing import Any, NamedTuple
 
-from palm.sim.places import FunctionPlace, describe_places, function_place_of, is_lasting_write
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import pinned
 from palm.testing.machine.history import Call, key_of
 from palm.testing.machine.model_tally import Passed
 from palm.testing.machine.search.conflicts import ConflictFinder
+from palm.testing.machine.search.coverage import PlaceCoverage
 from palm.testing.machine.search.fault_plans import (
     KILL,
     KNOWN_WRITE,
@@ -89,9 +89,7 @@ class Sweep:
         """The functions in each sequence that has got its faults, and whose last call takes effect only once."""
         self._queue: list[PlannedFault] = []
         self._tried_steps = set[str]()
-        self._seen_places: dict[FunctionPlace, bool] = {}
-        """The places of all writes so far, and for each whether one was lasting."""
-        self._tried_places = set[FunctionPlace]()
+        self._coverage = PlaceCoverage()
         self._limit_text = ""
         self._races: list[CallSequence] = []
 
@@ -110,7 +108,7 @@ class Sweep:
 
     def summary(self) -> str:
         parts = [f"the sweep tried {self.tried:,} of {plural(self.planned, 'fault')} at commits and sends"]
-        if not any(self._seen_places.values()):
+        if not self._coverage.lasting:
             parts[0] += ", because no function made any that the simulator can see"
         parts += filter(None, [self._limit_text, self._describe_missed_places()])
         if missed := self.planned - self.tried - len(self._queue):
@@ -161,12 +159,11 @@ class Sweep:
 
     def _describe_missed_places(self) -> str:
         if self._limit_text:
-            lasting = [place for place, is_lasting in self._seen_places.items() if is_lasting]
-            missed = describe_places(_on_other_lines(lasting, self._tried_places))
+            missed = self._coverage.describe_untried()
             return missed and f"no {'kill' if 'kill' in self._kinds else 'fault'} was tried after {missed}"
         if self._sequences:  # a failure has ended the sweep
             return ""
-        missed = describe_places(_on_other_lines(list(self._seen_places), self._planner.places))
+        missed = self._coverage.describe_unreached(self._planner.places)
         reason = "which wrote only after a race, a fault, a wait or the function's return, or in the background"
         return missed and f"it had no fault for {missed}, {reason}"
 
@@ -188,11 +185,8 @@ class Sweep:
     def _learn_sequences(
         self, example: Passed, paths: list[tuple[Path, list[Call]]], payloads: list[tuple[str, Any]]
     ) -> None:
-        writes = [step for call in example.history for step in writes_of(call)]
-        writes += writes_beside_calls(example.history, example.timeline)
-        for step in (step for step in writes if step.is_done):
-            place = function_place_of(step)
-            self._seen_places[place] = self._seen_places.get(place) or is_lasting_write(step)
+        self._coverage.add_writes(step for call in example.history for step in writes_of(call))
+        self._coverage.add_writes(writes_beside_calls(example.history, example.timeline))
         model, writers = example.model, self._writers_in(example)
         for path, calls in paths:
             last = calls[-1]
@@ -287,7 +281,7 @@ class Sweep:
         outcome = self._run(fault.steps)
         if isinstance(outcome, Failure) or (outcome is not None and first_fault_ns(outcome.timeline) < inf):
             self.tried += 1
-            self._tried_places.update(filter(None, [fault.place]))
+            self._coverage.tried.update(filter(None, [fault.place]))
             self._undecided += isinstance(outcome, Passed) and outcome.undecided is not None
         return outcome if isinstance(outcome, Failure) else None
 
@@ -316,9 +310,3 @@ class Sweep:
 
 def _functions_in(sequence: CallSequence) -> list[str]:
     return [call.function.name for call in sequence.calls]
-
-
-def _on_other_lines(places: list[FunctionPlace], covered: set[FunctionPlace]) -> Iterator[FunctionPlace]:
-    """A summary names no command, so it must not name the lines of one that has had its faults."""
-    lines = {(function, place.callers) for function, place in covered}
-    return ((function, place) for function, place in places if (function, place.callers) not in lines)
