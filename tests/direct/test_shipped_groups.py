@@ -166,6 +166,51 @@ def test_function_that_becomes_slow_stops_using_groups(sim, calls):
     assert b"030.csv" not in single_reads and b"099.csv" in single_reads
 
 
+@pytest.mark.parametrize("slow_id", [41, 55])
+def test_finished_file_may_be_removed_during_a_slow_row_among_quick_ones(sim, calls, slow_id):
+    class Archiving(Shop):
+        def bill(self, order: Order) -> Invoice | None:
+            if order.id == slow_id:
+                time.sleep(0.5)
+                (sim.folder / f"in/{slow_id - 1:03}.csv").unlink()
+            return super().bill(order)
+
+    sim.serve(Archiving, name="shop", service_s=0.0001)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES)]
+
+
+def test_function_that_becomes_slow_repeats_no_row_if_a_downloaded_file_grows(sim, calls):
+    class Slowing(Shop):
+        def bill(self, order: Order) -> Invoice | None:
+            if 30 <= order.id < 50:
+                time.sleep(0.1)
+            return super().bill(order)
+
+    sim.serve(Slowing, name="shop", service_s=0.0001)
+    sim.when("handling", lambda _: write(sim, 39, [39, FILES]), nth=34)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES + 1)]
+    assert sim.count("handling") == FILES + 1
+
+
+@pytest.mark.parametrize("method", ["read", "stat"])
+def test_operations_of_a_group_overlap_once_the_disk_turns_out_to_be_slow(sim, calls, monkeypatch, method):
+    real, times = getattr(ServedSource, method), []
+
+    def slowly(source, file, *arguments):
+        if file.file >= "030.csv":
+            times.append(time.monotonic())
+            time.sleep(0.1)  # simulated time
+        return real(source, file, *arguments)
+
+    monkeypatch.setattr(ServedSource, method, slowly)
+    sim.serve(Shop, service_s=0.0001)
+    bill(sim, source="in")
+    assert billed_ids(sim) == [*range(FILES)]
+    assert max(times) - min(times) < 1
+
+
 @pytest.mark.parametrize(("read_s", "max_files"), [(0.02, 1), (0.002, 10)])
 def test_slow_disk_is_not_given_many_files_to_read_one_after_another(sim, calls, monkeypatch, read_s, max_files):
     read = ServedSource.read

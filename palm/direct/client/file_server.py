@@ -66,7 +66,7 @@ class FileServer:
         self._engine.inbox.file_servers[token] = partial(self._on_call, grant)
         if self._is_closed:  # on another thread, which may have missed this split
             self._revoke(token, grant)
-        # A group's operations run one after another, and the requests to a remote source must overlap.
+        # A group's operations start one after another, but the requests to a remote source must overlap.
         takes_groups = self._source.location.is_local and len(request.split.ranges) > MAX_UNGROUPED_FILES
         shipping = Shipping(
             token=token,

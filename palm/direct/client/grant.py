@@ -6,8 +6,10 @@ import os
 import re
 import threading
 import time
+from functools import partial
 from typing import Sequence
 
+from palm.connectors.files.storage.concurrency import BackgroundCall
 from palm.connectors.files.storage.locations import error_text
 from palm.direct.client.served_sink import ServedSink, Upload
 from palm.direct.client.served_source import ServedSource
@@ -15,6 +17,9 @@ from palm.direct.messages import Answer, SplitRequest
 from palm.errors import ConnectorError
 from palm.named_jobs.records import escape_for_storage
 from palm.wire.shipping import FileName, FileResult, Group, Operation, Read, Stat, Write
+
+SLOW_GROUP_S = 0.04
+"""Twice the time that a worker expects a group to take at most."""
 
 _ATTEMPT_FILE = re.compile(r"[0-9a-f]{24}\.attempt")
 
@@ -37,7 +42,7 @@ class Grant:
     def perform(self, operation: Operation) -> FileResult:
         """Do an operation if it is allowed. Any error is part of the result."""
         if isinstance(operation, Group):
-            return FileResult(results=list(map(self.perform, operation.operations)))
+            return FileResult(results=self._perform_group(operation.operations))
         try:
             return self._perform(operation)
         except Exception as error:  # every filesystem has its own exceptions
@@ -62,6 +67,15 @@ class Grant:
             names_by_sink.setdefault(sink, []).append(name)
         for sink, names in names_by_sink.items():
             self._sinks[sink].sync(names)
+
+    def _perform_group(self, operations: Sequence[Stat | Read]) -> list[FileResult]:
+        """A thread costs more than an operation on a cached file, but those on a slow mount must overlap."""
+        results: list[FileResult] = []
+        slow_at = time.monotonic() + SLOW_GROUP_S
+        while len(results) < len(operations) and time.monotonic() < slow_at:
+            results.append(self.perform(operations[len(results)]))
+        calls = [BackgroundCall(partial(self.perform, operation)) for operation in operations[len(results) :]]
+        return results + [call.result() for call in calls]
 
     def _perform(self, operation: Stat | Read | Write) -> FileResult:
         match operation:

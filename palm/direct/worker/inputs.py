@@ -2,34 +2,27 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from contextlib import ExitStack, contextmanager
-from functools import partial
-from math import ceil, inf
+from math import ceil
 from typing import Hashable, Iterator
 
 import msgspec
 
 from palm.connectors.files.formats.csv_header import CsvHeader
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey
-from palm.connectors.files.storage.concurrency import BackgroundCall
 from palm.connectors.files.storage.locations import FileInfo, without_secrets
 from palm.direct.messages import Answer, Conclusions, SplitRequest
 from palm.direct.splits import FileRange, has_version
 from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.file_access import FileAccess
+from palm.direct.worker.group_check import GroupCheck
 from palm.direct.worker.problems import Step
 from palm.direct.worker.ranges import RangeReader, Rows
 from palm.direct.worker.small_files import SmallFiles, content_key
 from palm.direct.worker.worker import BucketAnswers, Worker
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
-
-CHECK_INTERVAL_S = 0.05
-"""A file that ends this long after the previous check is checked at once, without waiting for its group to fill."""
-
-_Check = BackgroundCall[dict[str, FileInfo | None]]
 
 
 class SplitInput:
@@ -56,9 +49,7 @@ class SplitInput:
         self._answer = answer
         self._unchecked: FileRange | None = None
         """The range that is being read. Its file must be checked again afterwards."""
-        self._next_check: list[FileRange] = []
-        self._checked_at = -inf
-        self._running_checks = deque[tuple[list[FileRange], _Check]]()
+        self._running_checks = deque[GroupCheck]()
         step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
         known.is_directory.update(request.known_directories)
         self._location = access.locate_source(request.url, worker.cache, known.is_directory)
@@ -98,7 +89,6 @@ class SplitInput:
     def finish(self) -> None:
         """Call this once the answer has its rest. Raises JobChanged if a partly read file has changed."""
         self._check_unchanged()
-        self._start_check()
         self._finish_checks(keep=0)
         self._small_files.release(self._answer.rest)
 
@@ -106,28 +96,19 @@ class SplitInput:
         """Check that a small file was complete. Waiting for each answer would take longer than reading the file."""
         if not self._location.has_growing_files:
             return
-        self._next_check.append(file_range)
-        is_full = len(self._next_check) >= self._small_files.group_files
-        if is_full or time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
-            self._start_check()
+        if not (self._running_checks and self._running_checks[-1].add(file_range)):
+            self._running_checks.append(GroupCheck(self._location, file_range, self._small_files.group_files))
             self._finish_checks(keep=self._location.max_requests)
-
-    def _start_check(self) -> None:
-        ranges, self._next_check = self._next_check, []
-        if ranges:
-            check = BackgroundCall(partial(self._location.check_group, [file_range.file for file_range in ranges]))
-            self._running_checks.append((ranges, check))
-            self._checked_at = time.monotonic()
 
     def _finish_checks(self, keep: int) -> None:
         """Wait for each check that is followed by those of at least `keep` files."""
-        later_files = sum(len(ranges) for ranges, _ in self._running_checks)
+        later_files = sum(len(check.ranges) for check in self._running_checks)
         while self._running_checks:
-            later_files -= len(self._running_checks[0][0])
+            later_files -= len(self._running_checks[0].ranges)
             if later_files < keep:
                 return
-            ranges, check = self._running_checks.popleft()
-            for file_range in ranges:
+            check = self._running_checks.popleft()
+            for file_range in check.ranges:
                 self._check_version(file_range, check)
 
     def _add_header(self, header: CsvHeader | None) -> None:
@@ -194,7 +175,7 @@ class SplitInput:
     def _subject_for(self, file_range: FileRange) -> str:
         return f"{file_range.file} in {self._location.url} cannot be read"
 
-    def _check_version(self, file_range: FileRange, started: _Check | None = None) -> FileInfo:
+    def _check_version(self, file_range: FileRange, started: GroupCheck | None = None) -> FileInfo:
         self._step.begin(self._subject_for(file_range), "checking")
         answers = started.result() if started else {}
         info = answers[file_range.file] if file_range.file in answers else self._location.file_info(file_range.file)

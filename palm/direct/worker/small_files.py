@@ -60,7 +60,10 @@ class SmallFiles:
         reachable = self._estimate_reachable_files(index)
         window_files = min(reachable, max_files or reachable)
         self._group_size.end_file()
-        self.group_files = self._group_size.next_files(window_files)
+        had_groups, self.group_files = self.group_files > 1, self._group_size.next_files(window_files)
+        if had_groups and self.group_files == 1:  # the function has slowed down, so files may change before their turn
+            for dropped in self._read_ahead.drop_from(index + 2):
+                self._downloaded_at.pop(self._key_of(dropped), None)
         taken = self._read_ahead.take(index, window_files, self.group_files)
         self._group_size.begin_file()
         if taken is None:

@@ -107,6 +107,13 @@ class ReadAhead(Generic[Value]):
         self._taken_at = time.monotonic()
         return download
 
+    def drop_from(self, first: int) -> list[FileInfo]:
+        """Forget the downloads from this index on, and return their files."""
+        dropped = [index for index in self._calls if index >= first]
+        for index in dropped:
+            del self._calls[index]
+        return [self._files[index] for index in dropped]
+
     def _start_window(self, first: int, count: int, group_files: int) -> None:
         free_bytes = MAX_AHEAD_BYTES
         for index, file in enumerate(self._files[first : first + count], first):
