@@ -17,9 +17,13 @@ from hypothesis import strategies as st
 import palm
 from palm.cli.main import main
 from palm.sim.places import following_places, is_lasting_write, place_of
+from palm.sim.services.cpu_time import cpu_time_s
 from palm.testing import ModelMachine, Simulation, explore, notes
 from palm.testing.explorer import exploration
 from palm.testing.injection.runner import Runner
+from palm.testing.suite_check.ledger import Ledger
+from palm.testing.suite_check.reruns.planner import Planner
+from palm.testing.suite_check.results import NotChecked, Result
 from tests.support import forked
 from tests.support.examples import sampled
 from tests.support.tools import require
@@ -312,6 +316,18 @@ def test_check_all_checks_every_function_before_the_other_places_of_any(tmp_path
     assert "error: lost effect in hook.receive" in found.output
     assert "partly checked: shop.place: no kill was tried after" in found.output
     assert "Checked 2 of 2 functions" in found.summary
+
+
+def test_other_places_in_one_process_leave_the_budget_to_the_first_round_of_another(tmp_path):
+    ledger = Ledger(str(tmp_path))
+    early, late = Planner(ledger, budget_s=60), Planner(ledger, budget_s=60)
+    early.check()
+    early._began_s = cpu_time_s() - 100
+    early._add_with_cost(Result("test", ["shop.place"]))
+    early._began_s = late._began_s = cpu_time_s()
+    late._check_budget()
+    with pytest.raises(NotChecked, match="the budget was spent"):
+        early._check_budget()
 
 
 # -- writes that a search cannot reach ---------------------------------------------------------------------------------

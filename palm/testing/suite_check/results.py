@@ -99,6 +99,7 @@ class Result(Struct):
         writing_requests: If this is a note without a reason, how many of the test's requests and calls wrote.
         repeats: How many of those were left out only because `--palm-every-request` was not given.
         invalid_requests: How many of the test's refused requests were taken for invalid input, and so left out.
+        extra_cpu_s: Replaces `cpu_s` after the first round, which another process may not have finished yet.
     """
 
     test: str
@@ -121,3 +122,4 @@ class Result(Struct):
     writing_requests: int = 0
     repeats: int = 0
     invalid_requests: int = 0
+    extra_cpu_s: float = 0.0

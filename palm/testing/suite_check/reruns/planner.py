@@ -5,11 +5,10 @@ from __future__ import annotations
 import gc
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import chain
 from typing import NamedTuple
 
 from palm.sim.cluster import ServerSpec
@@ -66,6 +65,7 @@ class Planner:
         self._unfinished: list[_Unfinished] = []
         self._attempts = Counter[tuple[str, str]]()
         self._began_s = 0.0
+        self._is_in_first_round = True
 
     @contextmanager
     def watching(self, test: RepeatableTest) -> Iterator[WatchedTest]:
@@ -150,23 +150,27 @@ class Planner:
 
     def _check_planned(self) -> None:
         """Check one kind of call for each outline first, so that the other places use only the rest of the budget."""
-        first_kinds: dict[str, str] = {}
-        for result in chain.from_iterable(self._planned.values()):
-            if (outline := self._outlines[result.request_kind]) is not None:
-                first_kinds.setdefault(outline, result.request_kind)
-        for kinds in (set(first_kinds.values()), self._outlines.keys()):
-            for subject, results in self._planned.items():
-                self._check_subject(subject, results, kinds)
+        self._is_in_first_round = True
+        for subject, results in self._planned.items():
+            self._check_subject(subject, results)
+        self._is_in_first_round = False
+        for subject, results in self._planned.items():
+            self._check_subject(subject, results)
         for unfinished in self._unfinished:
             self._check_other_places(unfinished)
         self._unfinished.clear()
 
-    def _check_subject(self, subject: RerunSubject, results: list[Result], kinds: Collection[str]) -> None:
+    def _check_subject(self, subject: RerunSubject, results: list[Result]) -> None:
         run = self._rerunner(subject)
         with following_places():
-            for result in [result for result in results if result.request_kind in kinds]:
+            for result in list(results):
+                outline = self._outlines[result.request_kind]
+                if self._is_in_first_round and not (outline and self._ledger.claim("outlines", outline)):
+                    continue
                 self._check_call(subject, run, result)
                 results.remove(result)
+                if self._is_in_first_round and outline and result.reason:  # another test may do better
+                    self._ledger.release("outlines", outline)
 
     def _rerunner(self, subject: RerunSubject) -> Callable[[Variant], Rerun]:
         prepare = cache(subject.test.prepare)
@@ -195,8 +199,7 @@ class Planner:
             result.reason = f"rerunning its test failed with {type(error).__name__}"
         if result.reason:
             self._ledger.release(*claim)
-        result.cpu_s = cpu_time_s() - self._began_s
-        self._ledger.add(result)
+        self._add_with_cost(result)
 
     def _check_other_places(self, call: _Unfinished) -> None:
         result = Result(call.first.test, call.first.endpoints, call.first.request_kind, is_function=True)
@@ -205,12 +208,21 @@ class Planner:
             RerunJudge(self._rerunner(call.subject), result, call.verdicts).check_other_places(call.unkilled)
         if call.unkilled:
             result.gaps.append(f"no kill was tried after {describe_places(call.unkilled)}")
-        result.cpu_s = cpu_time_s() - self._began_s
+        self._add_with_cost(result)
+
+    def _add_with_cost(self, result: Result) -> None:
+        if self._is_in_first_round:
+            result.cpu_s = cpu_time_s() - self._began_s
+        else:
+            result.extra_cpu_s = cpu_time_s() - self._began_s
         self._ledger.add(result)
 
     def _check_budget(self) -> None:
         if self._budget_s is not None:
-            earlier_s = sum(result.cpu_s for result in self._ledger.results())
+            results = self._ledger.results()
+            earlier_s = sum(result.cpu_s for result in results)
+            if not self._is_in_first_round:
+                earlier_s += sum(result.extra_cpu_s for result in results)
             if earlier_s + cpu_time_s() - self._began_s >= self._budget_s:
                 raise NotChecked(BUDGET_SPENT)
 
