@@ -225,6 +225,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def _swap_output(config: pytest.Config, new: Output) -> Output:
     old = type(new)()
+    if getattr(config.stash.get(_CURRENT_TEST, None), "name", "") != "runTest":
+        return old  # a test that runs a machine itself may have output of its own
     if (capture := config.pluginmanager.getplugin("capturemanager")) is not None and capture.is_globally_capturing():
         captured = capture.read_global_capture()
         old = old._replace(stdout=captured.out, stderr=captured.err)

@@ -36,7 +36,7 @@ uncaptured: Callable[[], AbstractContextManager[bool]] = lambda: nullcontext(Fal
 """Suspends pytest's capture of the output, and yields whether there was any. PALM's plugin sets it."""
 
 swap_output: Callable[[Output], Output] = lambda new: Output()  # noqa: E731  # a default
-"""Replaces the captured output, and returns the old one. PALM's plugin sets it."""
+"""Replaces the captured output of a machine's `TestCase`, and returns the old one. PALM's plugin sets it."""
 
 
 def add_note(text: str, example: str = "") -> None:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import wraps
 from math import inf
-from operator import add
 from typing import Any, ClassVar, TypeVar
 
 from hypothesis import Phase, currently_in_test_context, settings
@@ -142,7 +141,7 @@ class ModelMachine(PalmMachine):
         def run_test(case: Any) -> None:
             __tracebackhide__ = True
             Definition(cls)
-            progress, earlier_output = Progress(cls.__name__), notes.swap_output(notes.Output())
+            progress = Progress(cls.__name__)
             try:
                 if _own_steps(cls):
                     cls.__progress = progress
@@ -152,7 +151,6 @@ class ModelMachine(PalmMachine):
             finally:
                 cls.__progress = None
                 progress.clear()
-                notes.swap_output(notes.Output(*map(add, earlier_output, notes.swap_output(notes.Output()))))
 
         cls.TestCase.runTest = run_test  # type: ignore[method-assign, assignment]  # it is generated
 
@@ -212,7 +210,7 @@ class ModelMachine(PalmMachine):
     def begin(self, seed: int, calls: Sequence[PlannedCall] = (), closing: Mapping[str, Any] | None = None) -> None:
         """Internal: start the cluster and some calls, because Hypothesis may have switched `make_calls` off."""
         type(self).__empty_bundles = None
-        if self._palm_is_searched or type(self).__progress is not None:  # `TestCase` reports only one example's output
+        if currently_in_test_context():  # a report shows the output of one example
             notes.swap_output(notes.Output())
         self.__closing = [self.__definition.call(0, *item) for item in (closing or {}).items()]
         super().begin(seed)

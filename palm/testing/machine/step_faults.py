@@ -113,7 +113,7 @@ class StepInjector(Injector):
 
     def undelayed_writers(self) -> set[str]:
         """Return the servers that have written on behalf of a call, and whose writes get no delays."""
-        steps = (step for execution in self._undelayed for step in execution.effects if step.kind != CALL)
+        steps = (step for call in self._undelayed for step in call.effects if step.kind != CALL)
         return {step.server for step in steps if changes_data(step) or step.calls_writing_function}
 
     @property

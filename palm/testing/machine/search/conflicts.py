@@ -27,7 +27,7 @@ from palm.testing.machine.snapshots import Snapshot
 FIRST_MODEL_CALLS, MODEL_CALLS_PER_EXAMPLE = 2_000, 80
 """How often the model's methods may be called. That takes a few percent of the time of the examples."""
 BYTES_PER_CALL = 2_000
-"""Each call copies the model, so one on a large state counts as several."""
+"""Each call copies the model and its payload, so one with much data counts as several."""
 PAYLOADS_PER_FUNCTION = 12
 """How many payloads are tried in one state. Up to half are the example's own, which are likelier to succeed there."""
 PAIRS_PER_KIND = 4
@@ -94,7 +94,7 @@ class ConflictFinder:
             self._seen_states.add(key)
             model = Model(self._model_class)  # the example's own would take these calls for part of its history
             self._search(CallSequence(earlier, model, payloads))
-            self._model_calls_left -= sum(1 + len(state.data) // BYTES_PER_CALL for state, _ in model.transitions)
+            self._model_calls_left -= _cost_of(model)
 
     def races(self) -> list[CallSequence]:
         """Return one race of each kind, the most promising first."""
@@ -166,6 +166,11 @@ class ConflictFinder:
 
     def _some(self, items: list[Any], count: int) -> list[Any]:
         return self._random.sample(items, min(count, len(items)))
+
+
+def _cost_of(model: Model) -> int:
+    sizes = {call: len(key_of(call.payload)) for call in {call for _, call in model.transitions}}
+    return sum(1 + (len(state.data) + sizes[call]) // BYTES_PER_CALL for state, call in model.transitions)
 
 
 def _succeeds(model: Model, state: Snapshot, call: Call) -> bool:

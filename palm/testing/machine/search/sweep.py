@@ -92,6 +92,7 @@ class Sweep:
         self._coverage = PlaceCoverage()
         self._limit_text = ""
         self._races: list[CallSequence] = []
+        self._are_races_left = False
 
     def learn(self, steps: list[Step], example: Passed) -> None:
         """Note the paths, states and payloads of a random example."""
@@ -115,6 +116,8 @@ class Sweep:
             parts.append(f"{missed:,} of its faults could not be injected, or were rejected by `assume`")
         if self._races:
             parts.append(f"it also tried {self.raced:,} of {plural(len(self._races), 'race')} that the model proposed")
+        if self._are_races_left:
+            parts[-1] += ", and a higher max_examples would try more"
         if self._undecided:
             parts.append(f"the model could not decide {self._undecided:,} of its histories")
         if names := ", ".join(sorted(self._planner.without_rival)):
@@ -290,6 +293,7 @@ class Sweep:
         self._races = self._conflicts.races()
         for race in self._races:
             if self._runs >= max_runs:
+                self._are_races_left = True
                 return None
             short = race.shortened()
             probe = self._probe(short)
@@ -298,6 +302,7 @@ class Sweep:
             delays = self._plan_faults(short, probe)
             for delay in (delay for delay in delays if repr(delay.steps) not in self._tried_steps):
                 if self._runs >= max_runs:
+                    self._are_races_left = True
                     return None
                 self._tried_steps.add(repr(delay.steps))
                 if isinstance(outcome := self._run(delay.steps), Failure):
