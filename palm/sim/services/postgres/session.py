@@ -118,7 +118,7 @@ class Session:
 
 
 class _Text(NamedTuple):
-    """What follows from a statement's SQL alone. A program repeats few statements, so this is cached."""
+    """The properties that depend only on a statement's SQL. A program repeats few statements, so this is cached."""
 
     readable: str
     rewritten: bytes
