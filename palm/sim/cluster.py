@@ -11,7 +11,7 @@ from functools import partial
 from typing import Callable, Mapping, Protocol, Sequence
 
 from palm.core.kinds import traits_of
-from palm.core.message import Peer
+from palm.core.message import JobId, Peer
 from palm.errors import NameTaken, PalmError, RegistryError, StartFailed
 from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS
 from palm.ports.child import ChildConfig, Parent
@@ -34,7 +34,7 @@ from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.host import Host
-from palm.sim.leaks import held_by_client, held_by_instance, open_jobs
+from palm.sim.leaks import clients_of_held_jobs, held_by_client, held_by_instance, open_jobs
 from palm.sim.portal import SimWorld
 from palm.sim.processor import FREE, Costs
 from palm.sim.recorder import ClientInstrument, Recorder, ServerInstrument
@@ -205,6 +205,8 @@ class Cluster:
         self.instruments: dict[str, ClientInstrument] = {}
         self.connecting: set[str] = set()
         """The names of the clients that have not reached the registry yet."""
+        self.killed_clients: set[Peer] = set()
+        """The clients whose processes have ended without closing them, including those of servers."""
         self.sizes: dict[str, int] = {}
         """The desired number of instances of each server."""
         self.namespace = namespace
@@ -605,13 +607,25 @@ class Cluster:
 
     def left_open(self) -> list[str]:
         """Describe any state that processes still hold for finished jobs. The list is empty unless there is a leak."""
-        open_engines = [engine for engine in self.engines.values() if not engine.driver.is_closed]
-        still_open = {job for engine in open_engines for job in open_jobs(engine)}
+        still_open = self._open_jobs()
         leaks = [leak for engine in self.engines.values() for leak in held_by_client(engine)]
         for instance in self.all_instances:
             if instance.serving is not None and instance.is_up:
                 leaks += held_by_instance(instance.name, instance.serving, still_open)
         return leaks
+
+    def holds_only_jobs_of_killed_clients(self) -> bool:
+        """Whether instances hold state for finished jobs, and the client of every such job has been killed."""
+        still_open = self._open_jobs()
+        clients: set[Peer] = set()
+        for instance in self.all_instances:
+            if instance.serving is not None and instance.is_up:
+                clients |= clients_of_held_jobs(instance.serving, still_open)
+        return bool(clients) and clients <= self.killed_clients
+
+    def _open_jobs(self) -> set[JobId]:
+        open_engines = [engine for engine in self.engines.values() if not engine.driver.is_closed]
+        return {job for engine in open_engines for job in open_jobs(engine)}
 
 
 def _construct_server(make: Callable[[], object], environment: Environment) -> object:

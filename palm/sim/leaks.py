@@ -7,11 +7,12 @@ finished jobs.
 from __future__ import annotations
 
 from collections import deque
-from functools import cache
+from functools import cache, partial
 from itertools import chain, repeat
-from typing import Callable, Container, Iterable
+from typing import Callable, Container, Iterable, Iterator
 
-from palm.core.message import JobId
+from palm.core.message import JobId, Peer
+from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.core.scheduling.balancer import Balancer
 from palm.core.server.dedup_tables import DedupTables
 from palm.core.server.done_reports import DoneCounter
@@ -29,6 +30,10 @@ ALLOWED_REFERENCES = {
 }
 """The attributes that may still refer to finished jobs without being reported as memory leaks, given as (class,
 attribute name) pairs. These attributes are exempt because each holds a bounded amount of data.
+"""
+FORGET_KILLED_CALLER_NS = 2 * FORGET_SILENT_CALLER_NS
+"""How long an instance may keep the state of a caller that was killed, and so never ended its jobs. The instance looks
+for silent callers only once in each timeout, so this can take two.
 """
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
@@ -53,13 +58,7 @@ def held_by_client(engine: ClientEngine) -> list[str]:
 
 def held_by_instance(name: str, serving: ServerInstance, still_open: Container[JobId]) -> list[str]:
     """Describe the state that an instance still holds for finished jobs."""
-
-    def is_open(job: JobId) -> bool:
-        # All tasks of one route and priority run as one job, which no client has started and which never ends.
-        is_for_tasks = job.client == serving.host.transport.peer and job.incarnation == 0
-        return is_for_tasks or job in still_open
-
-    node = serving.node
+    node, is_open = serving.node, partial(_is_open, serving, still_open)
     found = [f"{name} runs {node.in_flight} messages of finished jobs"] if node.in_flight else []
     found += [f"{name} {description}" for description in node.describe_leftovers(still_open)]
     return found + [
@@ -67,11 +66,24 @@ def held_by_instance(name: str, serving: ServerInstance, still_open: Container[J
     ]
 
 
+def clients_of_held_jobs(serving: ServerInstance, still_open: Container[JobId]) -> set[Peer]:
+    """Return the clients of the finished jobs for which an instance still holds state."""
+    return {job.client for _, job in _references_to_jobs(serving) if not _is_open(serving, still_open, job)}
+
+
+def _is_open(serving: ServerInstance, still_open: Container[JobId], job: JobId) -> bool:
+    # All tasks of one route and priority run as one job, which no client has started and which never ends.
+    is_for_tasks = job.client == serving.host.transport.peer and job.incarnation == 0
+    return is_for_tasks or job in still_open
+
+
 def _references_to_finished_jobs(root: object, is_open: Callable[[JobId], bool]) -> list[str]:
-    """Search the objects reachable from `root` for references to finished jobs, meaning job ids for which
-    `is_open` is false. Return the attribute path that leads to each such reference.
-    """
-    found: dict[str, None] = {}
+    """Return the attribute paths that lead from `root` to the ids of jobs for which `is_open` is false."""
+    return sorted({path for path, job in _references_to_jobs(root) if not is_open(job)})
+
+
+def _references_to_jobs(root: object) -> Iterator[tuple[str, JobId]]:
+    """Yield each job id that is reachable from `root`, with the attribute path that leads to it."""
     seen: dict[int, object] = {}
     # The cache is for one search only, because a class may refer to its simulation.
     may_hold_job: Callable[[type], bool] = cache(_may_hold_job)
@@ -79,14 +91,12 @@ def _references_to_finished_jobs(root: object, is_open: Callable[[JobId], bool])
     while pending:
         path, value = pending.popleft()  # breadth-first, to report the shortest path
         if type(value) is JobId:
-            if not is_open(value):
-                found[path] = None
+            yield path, value
         elif (key := id(value)) not in seen:
             seen[key] = value
             for name, referent in _referents(value):
                 if may_hold_job(type(referent)):
                     pending.append((f"{path}.{name}" if name else path, referent))
-    return sorted(found)
 
 
 def _referents(value: object) -> Iterable[tuple[str, object]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import Callable, ContextManager, Iterable, Iterator, Protocol
 
+from palm.core.message import Peer
 from palm.errors import PalmError
 from palm.ports.host import Executor, Signal
 from palm.ports.journal import Journal
@@ -34,6 +35,7 @@ class ClientCluster(Protocol):
     engines: dict[str, ClientEngine]
     instruments: dict[str, ClientInstrument]
     connecting: set[str]
+    killed_clients: set[Peer]
 
     def client_host(self, name: str, machine: str) -> Host: ...
 
@@ -85,7 +87,7 @@ class SimWorld:
         self._cluster.connecting.add(self.name)
         if self._within is not None:
             host.processor = self._within.processor
-        host.on_crash(lambda dead: self._forget(engine))
+        host.on_crash(lambda dead: self._on_host_crashed(engine))
         if self._program is not None:
             self._program.attach(host)
 
@@ -215,6 +217,11 @@ class SimWorld:
             stopped()
 
         host.spawn(close(), "close")
+
+    def _on_host_crashed(self, engine: ClientEngine) -> None:
+        if self._cluster.engines.get(self.name) is engine:  # a client that has closed is already forgotten
+            self._cluster.killed_clients.add(engine.host.transport.peer)
+            self._forget(engine)
 
     def _forget(self, engine: ClientEngine) -> None:
         if self._cluster.engines.get(self.name) is engine:

@@ -16,7 +16,7 @@ from palm.core.ledger import Ledger
 from palm.errors import ScenarioError
 from palm.net.system.parent_death import has_parent_death_signal
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, notes_of, worst_verdict
+from palm.scenario.checks.evaluate import checks_orphans, evaluate_checks, last_check_deadline, notes_of, worst_verdict
 from palm.scenario.checks.total_failure import describe_total_failure
 from palm.scenario.expectations import Expect
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
@@ -24,8 +24,9 @@ from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
 from palm.scenario.service_links import notes_on_services
-from palm.sim.history import History, results_of
+from palm.sim.history import EntryKind, History, results_of
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.leaks import FORGET_KILLED_CALLER_NS
 from palm.testbed.capabilities import ignored_settings, unsupported_parts
 from palm.testbed.config import RunSettings
 from palm.testbed.environment import JOURNAL, throwaway_database
@@ -196,9 +197,21 @@ async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> Hi
             )
         testbed.raise_if_failed()
         testbed.notes += describe_partial_steps(scenario, script, testbed.collector)
-        return _history(scenario, testbed, script, left_open)
+        history = _history(scenario, testbed, script, left_open)
+        has_kill = any(entry.kind is EntryKind.CRASHED for entry in history.entries)
+        if left_open and has_kill and checks_orphans(scenario):
+            return replace(history, left_open=await _left_open_after_killed_callers_expire(testbed))
+        return history
     finally:
         await testbed.close()
+
+
+async def _left_open_after_killed_callers_expire(testbed: RealTestbed) -> list[str]:
+    """Wait until the instances have had the time to forget the calls of a killed server, and return what is left."""
+    until_ns = testbed.clock.now + FORGET_KILLED_CALLER_NS + SETTLE_NS
+    while (left_open := await testbed.left_open()) and testbed.clock.now < until_ns:
+        await asyncio.sleep(CHECK_INTERVAL_S)
+    return left_open
 
 
 async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> None:

@@ -148,6 +148,10 @@ def jobs_with_checked_results(scenario: Scenario) -> frozenset[str]:
     return frozenset(check.job for check in scenario.expect.finally_ if isinstance(check, ExpectedResults))
 
 
+def checks_orphans(scenario: Scenario) -> bool:
+    return NoOrphans() in scenario.expect.finally_
+
+
 def last_check_deadline(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
     """Return the latest deadline (ns) among the scenario's `eventually` checks. The run must continue at least until
     that time.

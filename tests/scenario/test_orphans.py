@@ -1,0 +1,129 @@
+"""`no-orphans` allows servers the time to forget a killed caller, and still finds state that they keep."""
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from palm.core.server.node import ServerNode
+from palm.scenario.checks.verdict import Verdict
+from palm.scenario.run import simulation
+from palm.scenario.scenario import load
+
+CODE = """
+import time
+from collections.abc import Iterator
+import palm
+
+class Maths(palm.RegisteredServer):
+    def square(self, number: int) -> int:
+        time.sleep(0.2)
+        return number * number
+
+    def ask(self, number: int) -> int:
+        return self.call("inner.square", number, returns=int)
+
+    def count(self, limit: int) -> Iterator[int]:
+        for number in range(limit):
+            time.sleep(0.2)
+            yield number
+
+    def hang_once(self, number: int) -> int:
+        if not hasattr(self, "has_hung"):
+            self.has_hung = True
+            time.sleep(10_000)
+        return number
+
+class Sink:
+    def write(self, output):
+        list(output)
+
+def named(client):
+    client.run("squares", range(6), "outer.square", into=Sink())
+
+def route(client):
+    client.run("squares", range(6), ["outer.square", "inner.square"], into=Sink())
+
+def calls(client):
+    for number in range(6):
+        client.call("outer.square", number)
+
+def nested(client):
+    for number in range(6):
+        client.call("outer.ask", number)
+
+def stream(client):
+    list(client.stream("outer.count", 6))
+
+def hangs(client):
+    client.call("outer.hang_once", 1)
+"""
+SCENARIO = """
+palm: scenario/1
+name: orphans
+about: Nothing is left of a killed caller.
+clock: {{limit: 40s, settle: 20s}}
+world:
+  hosts: {{edge: , one: , two: }}
+  servers:
+    outer: {{run: "maths.py:Maths", host: one}}
+    inner: {{run: "maths.py:Maths", host: two}}
+programs:
+  - {{id: job, host: edge, run: "maths.py:{program}"}}
+script:
+  - {{id: kill, at: {at_ms}ms, do: {fault}}}
+expect:
+  finally: [{checks}]
+"""
+KILL_PROGRAM = "client.crash, client: job"
+KILL_SERVER = "crash, who: outer}\n  - {id: back, at: 2s, do: restart, who: outer"
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("orphans")
+    (folder / "maths.py").write_text(CODE)
+
+    def run(program, fault=KILL_PROGRAM, at_ms=700, checks="{check: no-orphans}"):
+        (folder / "s.yaml").write_text(SCENARIO.format(program=program, fault=fault, at_ms=at_ms, checks=checks))
+        return simulation.run(load(folder / "s.yaml"), 1)
+
+    return run
+
+
+def orphans(result):
+    return next(check for check in result.checks if check.check == "no-orphans")
+
+
+@settings(max_examples=12, deadline=None)
+@given(
+    program=st.sampled_from(["named", "route", "calls", "nested", "stream"]),
+    fault=st.sampled_from([KILL_PROGRAM, KILL_SERVER]),
+    at_ms=st.integers(1, 1000),
+)
+@example(program="named", fault=KILL_PROGRAM, at_ms=700)
+@example(program="nested", fault=KILL_SERVER, at_ms=700)
+def test_killed_caller_leaves_no_orphans(run, program, fault, at_ms):
+    result = run(program, fault, at_ms)
+    assert orphans(result).verdict is Verdict.HOLDS, orphans(result).why
+
+
+def test_wait_changes_nothing_else_in_the_result(run):
+    waited, plain = run("calls"), run("calls", checks="")
+    assert plain.history.left_open and not waited.history.left_open
+    assert waited.verdict is Verdict.HOLDS
+    assert (waited.trace_hash, waited.events, waited.simulated_s) == (plain.trace_hash, plain.events, plain.simulated_s)
+
+
+def test_server_that_never_forgets_a_killed_caller_is_found(run, monkeypatch):
+    monkeypatch.setattr(ServerNode, "_forget_client", lambda self, client, now: [])
+    result = run("calls")
+    assert result.verdict is Verdict.BROKEN and "outer[0] remembers" in orphans(result).why
+
+
+def test_state_of_a_closed_client_is_found_although_it_would_expire_too(run, monkeypatch):
+    monkeypatch.setattr(ServerNode, "_on_job_ended", lambda self, job, now: [])
+    assert orphans(run("named")).verdict is Verdict.BROKEN
+
+
+def test_function_of_a_killed_caller_that_never_returns_is_found(run):
+    assert "outer[0] runs" in orphans(run("hangs")).why
