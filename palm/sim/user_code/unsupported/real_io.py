@@ -70,6 +70,8 @@ class RealIO:
         self.versions = FileVersions()
         self._compares_versions = False
         self._events_left = 0
+        # Python 3.11 may call a profiler that was unset during a garbage collection, and crashes if it has been freed.
+        self._profiler = self._on_profile_event
         self._is_in_server = False
         self._poller: Any = None
         self._lowest_free = -1
@@ -148,9 +150,9 @@ class RealIO:
 
     def _update_profiler(self) -> None:
         """Profile only the servers' code, and leave another profiler alone."""
-        if sys.getprofile() in (None, self._on_profile_event):
+        if sys.getprofile() in (None, self._profiler):
             is_wanted = self._is_in_server and self._events_left > 0 and self._poller is not None
-            sys.setprofile(self._on_profile_event if is_wanted else None)
+            sys.setprofile(self._profiler if is_wanted else None)
 
     def _on_profile_event(self, frame: FrameType, event: str, function: Any) -> None:
         self._events_left -= 1
