@@ -70,7 +70,7 @@ def _depth_of(value: object) -> int:
 def class_paths(error: ApplicationError) -> str:
     """Return one `module:name` line for each of the error's classes below `ApplicationError`, nearest first."""
     classes = [base for base in type(error).__mro__ if ApplicationError in base.__mro__[1:]]
-    return "\n".join(map(_path_of, classes))
+    return "\n".join(map(path_of, classes))
 
 
 def received_error(message: str, attributes: Mapping[str, Any]) -> HandlerFailed:
@@ -78,15 +78,19 @@ def received_error(message: str, attributes: Mapping[str, Any]) -> HandlerFailed
 
     `attributes` are those of a `HandlerFailed`, with `status`, `details`, and the `class_paths` as `_classes`.
     """
-    error = _new_instance(_known_classes(attributes["_classes"].splitlines()))
+    error = new_error(attributes["_classes"].splitlines())
     error.args = (message,)
     error.__setstate__(dict(attributes))
     return error
 
 
-def _known_classes(paths: list[str]) -> Iterator[type]:
-    """Yield this process's class for each of the paths that has one."""
-    defined = _defined_classes() if paths else {}
+def new_error(paths: list[str]) -> HandlerFailed:
+    """Return an empty error of this process's class for the paths. The simulator replaces this function."""
+    return new_instance(known_classes(paths, defined_classes() if paths else {}))
+
+
+def known_classes(paths: list[str], defined: Mapping[str, type]) -> Iterator[type]:
+    """Yield the class in `defined` for each of the paths that has one."""
     for path in paths:
         if path in defined:
             yield defined[path]
@@ -99,25 +103,25 @@ def _known_classes(paths: list[str]) -> Iterator[type]:
             yield namesakes[0]
 
 
-def _defined_classes() -> dict[str, type]:
+def defined_classes() -> dict[str, type]:
     """Return the users' classes by path. Of several definitions, take the one in its module, or else the last."""
     defined: dict[str, type] = {}
-    for subclass in _subclasses_of(ApplicationError):
-        earlier = defined.get(path := _path_of(subclass))
+    for subclass in subclasses_of(ApplicationError):
+        earlier = defined.get(path := path_of(subclass))
         if earlier is None or not _is_in_its_module(earlier):
             defined[path] = subclass
     return defined
 
 
-def _subclasses_of(base: type) -> Iterator[type]:
+def subclasses_of(base: type) -> Iterator[type]:
     subclasses: list[type] = base.__subclasses__()
     for subclass in subclasses:
         if not issubclass(subclass, HandlerFailed):
             yield subclass
-            yield from _subclasses_of(subclass)
+            yield from subclasses_of(subclass)
 
 
-def _path_of(error_class: type) -> str:
+def path_of(error_class: type) -> str:
     return f"{error_class.__module__}:{error_class.__qualname__}"
 
 
@@ -126,7 +130,7 @@ def _is_in_its_module(error_class: type) -> bool:
     return module is not None and vars(module).get(error_class.__qualname__) is error_class
 
 
-def _new_instance(candidates: Iterable[type]) -> HandlerFailed:
+def new_instance(candidates: Iterable[type]) -> HandlerFailed:
     for own_class in candidates:
         with suppress(Exception):  # its metaclass or a built-in base may refuse
             return _allocate(_received_class(own_class))

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from itertools import filterfalse
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Callable, Iterator
+from typing import Any, Callable, Iterable, Iterator
 
 from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.loading.packages import name_in_package
@@ -20,6 +20,7 @@ from palm.scenario import fakes
 from palm.sim.services.service import directory_of
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.patching.patches import patched
+from palm.sim.user_code.processes.error_classes import SCRIPT_PREFIX, record_load
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error, is_user_file
 from palm.wire.schemas import allow_schema_conflicts
@@ -39,7 +40,7 @@ def load_class(path: Path, class_name: str, seed: int) -> Callable[[], object]:
     with fakes.hidden():
         module = _load(path, seed)
         sandbox.isolate_globals([module, *_loaded_siblings.values()])
-    return callable_in(module, path, class_name)
+    return _entry_point(module, path, class_name, _loaded_siblings.values())
 
 
 def load_function(path: Path, name: str) -> Callable[[Any], object]:
@@ -62,7 +63,16 @@ def load_fake(path: Path, name: str) -> Callable[..., object]:
 
 def load_with_fakes(path: Path, name: str) -> Callable[[Any], object]:
     """Do as `load_function` does, but reuse the modules of the run's fakes instead of executing their files again."""
-    return callable_in(fakes.module_of(path) or _load(path, 0), path, name)
+    if (shared := fakes.module_of(path)) is not None:
+        return _entry_point(shared, path, name, ())
+    module = _load(path, 0)
+    return _entry_point(module, path, name, _loaded_siblings.values())
+
+
+def _entry_point(module: ModuleType, path: Path, name: str, siblings: Iterable[ModuleType]) -> Callable[..., object]:
+    found = callable_in(module, path, name)
+    record_load(found, [module, *siblings])
+    return found
 
 
 def callable_in(module: ModuleType, path: Path, name: str) -> Callable[..., object]:
@@ -80,7 +90,7 @@ def services_reachable(seed: int) -> AbstractContextManager[None]:
 
 
 def _load(path: Path, seed: int, before_running: Callable[[ModuleType], None] = lambda module: None) -> ModuleType:
-    module_name = "palm_scenario_" + re.sub(r"\W", "_", path.stem)  # with a dot, pickle would look for a package
+    module_name = SCRIPT_PREFIX + re.sub(r"\W", "_", path.stem)  # with a dot, pickle would look for a package
     try:
         source = path.read_bytes()
     except OSError as error:

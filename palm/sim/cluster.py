@@ -634,7 +634,7 @@ def _construct_server(make: Callable[[], object], environment: Environment) -> o
         sandbox.adopt(make)  # a class defined in a function cannot be found through its module
     before = sandbox.fork(environment)
     try:
-        return make()
+        server = make()
     except PalmError:
         raise
     except (Exception, SystemExit) as error:  # a constructor may raise anything
@@ -642,3 +642,6 @@ def _construct_server(make: Callable[[], object], environment: Environment) -> o
         raise StartFailed(f"{name}() raised {describe_error(error)}") from error
     finally:
         sandbox.enter(before)
+    if isinstance(process := environment.process, Host):
+        process.state.entry_points = (make, type(server))
+    return server

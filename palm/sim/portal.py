@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import Callable, ContextManager, Iterable, Iterator, Protocol
 
+from palm.core.effect import Deliver, Effect
 from palm.core.message import Peer
 from palm.errors import PalmError
 from palm.ports.host import Executor, Signal
@@ -20,6 +21,7 @@ from palm.sim.recorder import ClientInstrument, Recorder
 from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.executor import UserEnvironment
+from palm.sim.user_code.processes.error_classes import receiving_for
 from palm.sim.world import World
 
 CLOSE_S = 5.0
@@ -75,7 +77,10 @@ class SimWorld:
         host = self._host = self._cluster.client_host(self.name, self._place)
         instrument = self._cluster.instruments[self.name] = ClientInstrument(self._cluster.recorder)
         instrument.notes_deliveries = self._within is None
-        engine = self._engine = ClientEngine(
+        if self._program is not None:
+            host.state.entry_points = self._program.state.entry_points
+        engine_class = _EngineOfProcess if host.state.entry_points else ClientEngine
+        engine = self._engine = engine_class(
             host,
             cluster=self._cluster.namespace,
             name="client",
@@ -229,6 +234,19 @@ class SimWorld:
 
     def host_gate(self) -> Signal:
         return (self._program or self._host or self.program).create_signal()  # it may have been killed unconnected
+
+
+class _EngineOfProcess(ClientEngine):
+    """The engine of a server's or program's client. It creates the errors of calls, outside that process's code."""
+
+    host: Host
+
+    def _perform(self, effect: Effect) -> None:
+        if type(effect) is Deliver and effect.statuses is not None:
+            with receiving_for(self.host.state):
+                super()._perform(effect)
+        else:
+            super()._perform(effect)
 
 
 class _LazySignal:

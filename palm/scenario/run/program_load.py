@@ -44,6 +44,7 @@ class ProgramLoad:
 
     def _start(self) -> None:
         self._starts += 1
+        self.client.program.state.entry_points = (self._main,)
         self.client.spawn("main", self._run)
 
     def _run(self) -> None:

@@ -31,6 +31,8 @@ class ProcessState:
         free_thread_ids: The native ids of the threads that have ended.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
         caches: The `lru_cache` function that the process uses in place of each, if `ProcessCache` separates them.
+        entry_points: The server's factory and class, or the function of a scenario's program, that the process runs.
+        error_classes: Its classes of application errors by path, once it has needed them.
         serial: The last number returned by `next_serial`.
     """
 
@@ -47,6 +49,8 @@ class ProcessState:
     free_thread_ids: list[int] = field(default_factory=list)
     pools: dict[Any, Any] = field(default_factory=dict)
     caches: dict[Any, Any] | None = None
+    entry_points: tuple[object, ...] = ()
+    error_classes: dict[str, type] | None = None
     serial: int = 0
 
     def next_serial(self) -> int:
