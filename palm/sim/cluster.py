@@ -207,6 +207,8 @@ class Cluster:
         """The names of the clients that have not reached the registry yet."""
         self.killed_clients: set[Peer] = set()
         """The clients whose processes have ended without closing them, including those of servers."""
+        self.start_failures: list[tuple[SimInstance, NameTaken | StartFailed]] = []
+        """Every failed start of a PALM server so far, even if the instance has started since."""
         self.sizes: dict[str, int] = {}
         """The desired number of instances of each server."""
         self.namespace = namespace
@@ -330,7 +332,7 @@ class Cluster:
         try:
             server = _construct_server(instance.make or spec.make, UserEnvironment(host, "init", MAIN_THREAD_ID))
         except StartFailed as error:
-            instance.refused = error  # like a real process that exits with a traceback during startup
+            self._refuse(instance, error)  # like a real process that exits with a traceback during startup
             host.crash()
             return
         peer = host.transport.peer
@@ -420,7 +422,7 @@ class Cluster:
             await serving.start()
         except (NameTaken, StartFailed) as error:
             # A real process would log the error and exit, because retrying would not help.
-            instance.refused = error
+            self._refuse(instance, error)
             self._end(host)
         except RegistryError:
             self._end(host)
@@ -429,6 +431,10 @@ class Cluster:
         else:
             if self.start_dispatcher is not None:
                 self.world.journal.when_notified(partial(host.perform, partial(self._dispatch, instance)))
+
+    def _refuse(self, instance: SimInstance, error: NameTaken | StartFailed) -> None:
+        instance.refused = error
+        self.start_failures.append((instance, error))
 
     def _dispatch(self, instance: SimInstance) -> None:
         if self.start_dispatcher and instance.serving and instance.context and not instance.is_draining:

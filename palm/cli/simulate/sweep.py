@@ -46,6 +46,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
     repeated = 0
     warnings: dict[str, str] = {}
     notes: dict[str, list[str]] = {}
+    start_notes: dict[str, list[str]] = {}
     runs = sweep(tasks, jobs)
     for outcome in with_progress(runs, len(tasks), count, quiet=json_output):
         count[outcome.exit_code] += 1
@@ -59,6 +60,8 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
             if outcome.result.notes and not outcome.exit_code:
                 prefix = f"{outcome.task.path}: with seed {outcome.task.seed}"
                 notes.setdefault(outcome.task.path, [f"{prefix}, {note}" for note in outcome.result.notes])
+                if failed_starts := outcome.result.failed_starts:  # the first seed with notes may have had none
+                    start_notes.setdefault(outcome.task.path, [f"{prefix}, {note}" for note in failed_starts])
         if json_output:
             print(json.dumps(_json_of(outcome)), flush=True)
         if outcome.exit_code:
@@ -71,8 +74,8 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
         _show(tasks, failures, to_shrink, count, coverage, repeated, simulated_s, time.monotonic() - started_at, jobs)
         for path, warning in warnings.items():
             print_warning(f"{path}: {warning}")
-        for notes_of_file in notes.values():
-            print_notes(notes_of_file)
+        for path, notes_of_file in notes.items():
+            print_notes(dict.fromkeys([*notes_of_file, *start_notes.get(path, ())]))
     if to_shrink is not None and to_shrink.result is not None:
         shrink_failure(to_shrink.task.path, to_shrink.result, jobs=jobs, seconds=shrink_s, json_output=json_output)
     elif to_shrink is not None:

@@ -7,6 +7,7 @@ from palm.client.client import Client
 from palm.scenario.fake_compatibility import analyze_fakes
 from palm.scenario.model import Scenario
 from palm.scenario.programs import ProgramBlock
+from palm.scenario.run.failed_starts import with_cause_of_absence
 from palm.scenario.user_code import check_or_program_of
 from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
@@ -22,6 +23,7 @@ class ProgramLoad:
         self.block = block
         self.client = SimWorld(cluster, block.id, block.host)
         self.has_ended = False
+        self._cluster = cluster
         self._kernel = cluster.world.kernel
         self._main = check_or_program_of(block.run, analyze_fakes(scenario).variables_of_programs())
         self._starts = 0
@@ -53,6 +55,8 @@ class ProgramLoad:
             self._main(client)
         except Exception as error:  # reported by the check `program`
             self._error = describe_error(error, self.block.run.file)
+            if isinstance(error, errors.NoSuchServer):
+                self._error = with_cause_of_absence(self._error, self._cluster, self._cluster.instances)
             is_final = not _is_outage(error)
         client.close()
         self.has_ended = is_final
