@@ -45,11 +45,20 @@ BUGS = {
     ),
     "Payout booked twice": Bug("ids = [", f"db.commit(){_NEXT_LINE}ids = [", "the payouts differ", "pay_out"),
 }
+_POST = 'self.session.post(f"{BANK_URL}/charges", json=charge, headers=headers, timeout=5).raise_for_status()'
+_IMPATIENT_POST = _POST.replace("timeout=5", "timeout=2")
+_TRY = f"try:{_NEXT_LINE}{{}}\n        except {{}}:{_NEXT_LINE}{{}}"
+BUGS_BY_FAULT = {
+    "kill": BUGS["New idempotency key in each try"],
+    "delay": Bug(_POST, _TRY.format(_IMPATIENT_POST, "requests.Timeout", "return"), "the payouts differ", "charge"),
+    "refuse": Bug(_POST, _TRY.format(_POST, "requests.ConnectionError", "pass"), "an order was not charged", "charge"),
+}
+"""A bug for each kind of fault that `palm simulate --explore` injects into servers."""
 _ORDER = '{"id": "ann", "seats": 2}'
 COMMANDS = {
     "Plain test": "pytest test_tickets.py::test_a_day_and_a_night",
     "Scenario": "palm simulate bad-day.yaml",
-    "`palm simulate --explore`": "palm simulate quiet-day.yaml --explore",
+    "`palm simulate --explore`": "palm simulate quiet-day.yaml --explore --faults all",
     "Model": "pytest test_tickets.py::TestModel --hypothesis-seed=0",
     "`explore`": "pytest test_tickets.py::test_a_fault_at_any_step",
     "`PalmMachine`": "pytest test_tickets.py::test_any_sequence_of_faults --hypothesis-seed=0",

@@ -13,7 +13,8 @@ from palm.cli.options import whole_number
 from palm.cli.output import print_notice
 from palm.cli.output_files import check_not_an_input
 from palm.cli.parser import CommandParser
-from palm.errors import HarnessError, ScenarioError
+from palm.errors import HarnessError, ScenarioError, did_you_mean
+from palm.lab.faults.kinds import DEFAULT_KINDS, FaultKind
 from palm.net.system.machine import cores
 
 if TYPE_CHECKING:
@@ -45,7 +46,14 @@ def add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--explore",
         action="store_true",
-        help="repeat the run for each line of the servers that writes or sends something, with a kill just after it",
+        help="repeat the run for each line that writes or sends something, with a fault at that line",
+    )
+    parser.add_argument(
+        "--faults",
+        type=_fault_kinds,
+        metavar="KINDS",
+        help="faults for --explore to try, separated by commas: kill, delay, refuse and kill-program, or all "
+        "(default: kill)",
     )
     parser.add_argument("--keep-going", action="store_true", help="continue after a run fails a check")
     parser.add_argument(
@@ -98,6 +106,8 @@ def run(args: argparse.Namespace) -> int:
 
     if args.explore:
         _check_explore_options(args)
+    elif args.faults is not None:
+        raise ScenarioError("--faults needs --explore, because a plain run has only the faults of its scenario")
     if args.scenario == ["-"]:
         from palm.cli.simulate.stdin import serve_requests
 
@@ -134,8 +144,8 @@ def run(args: argparse.Namespace) -> int:
         if args.explore:
             from palm.cli.simulate.explore import explore
 
-            jobs = args.jobs or cores()
-            return explore(scenarios, tasks, jobs=jobs, keep_going=args.keep_going, json_output=args.json)
+            jobs, kinds = args.jobs or cores(), args.faults or DEFAULT_KINDS
+            return explore(scenarios, tasks, kinds=kinds, jobs=jobs, keep_going=args.keep_going, json_output=args.json)
         if args.guard:
             from palm.cli.simulate.guard import check_determinism
 
@@ -210,6 +220,16 @@ def _write_frame(trace: IO[str], task: SweepTask, line: str) -> None:
     run that it belongs to.
     """
     trace.write(json.dumps(json.loads(line) | {"scenario": task.path, "seed": task.seed}) + "\n")
+
+
+def _fault_kinds(text: str) -> tuple[FaultKind, ...]:
+    known = [kind.value for kind in FaultKind]
+    names = [name.strip() for name in text.split(",")]
+    for name in names:
+        if name not in (*known, "all"):
+            hint = did_you_mean(name, [*known, "all"])
+            raise argparse.ArgumentTypeError(f"{name!r:.100} is not one of {', '.join(known)} or all{hint}")
+    return tuple(kind for kind in FaultKind if kind.value in names or "all" in names)
 
 
 def _scale(text: str) -> float:

@@ -1,4 +1,4 @@
-"""`palm simulate --explore`: kills a server after each line that writes or sends something, and reports the results."""
+"""`palm simulate --explore`: injects a fault at each line that writes or sends something, and reports the results."""
 
 from __future__ import annotations
 
@@ -10,31 +10,61 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 from palm.cli.output import print_text
 from palm.cli.simulate.shrink import display_path, save_random_faults
 from palm.cli.simulate.sweep import with_progress, worst_exit_code
 from palm.cli.simulate.verdict import as_json, print_checks, print_notes, print_result, print_warning
-from palm.lab.kill_search import Kill, KillOutcome, Plan, plan_kills, save_failure, try_kill
+from palm.lab.faults.excuses import count_results
+from palm.lab.faults.kinds import DEFAULT_KINDS, FaultKind
+from palm.lab.faults.plan import MAX_PROGRAM_KILLS, Missed, plan_faults
+from palm.lab.faults.runs import Outcome, account_of, save_failure, trace_without_fault, try_fault
+from palm.lab.faults.step import Fault
+from palm.lab.kill_search import Plan, plan_kills
 from palm.lab.shrink import Target
 from palm.lab.sweep import SweepTask, parallel_map
 from palm.lab.write_log import Location
-from palm.scenario.checks.verdict import Verdict
+from palm.scenario.checks.verdict import MAX_EXAMPLES, Verdict
 from palm.scenario.scenario import Scenario
 from palm.sim.user_code.origin import SourceLine
 
 _VERDICTS = {verdict.exit_code: verdict for verdict in Verdict}
-_DIVERGED = "the run differed before the kill; look for nondeterminism with --guard"
+_NOUNS = {
+    FaultKind.KILL: "kill",
+    FaultKind.KILL_PROGRAM: "program kill",
+    FaultKind.DELAY: "delay",
+    FaultKind.REFUSE: "refusal",
+}
+_PARTICIPLES = {
+    FaultKind.KILL: "killed after",
+    FaultKind.KILL_PROGRAM: "killed after",
+    FaultKind.DELAY: "delayed at",
+    FaultKind.REFUSE: "refused at",
+}
+_NOTHING_TO_TRY = {
+    FaultKind.KILL: "no server made a lasting write or sent anything",
+    FaultKind.KILL_PROGRAM: "no program made a lasting write or sent anything",
+    FaultKind.DELAY: "no server or program made a write or a request",
+    FaultKind.REFUSE: "no server made a request to a service",
+}
 
 
 def explore(
-    scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask], *, jobs: int, keep_going: bool, json_output: bool
+    scenarios: Mapping[str, Scenario],
+    tasks: Sequence[SweepTask],
+    *,
+    jobs: int,
+    keep_going: bool,
+    json_output: bool,
+    kinds: tuple[FaultKind, ...] = DEFAULT_KINDS,
 ) -> int:
     """Explore each scenario and seed, and return the worst exit code."""
     codes = []
     for task in tasks:
-        search = _Search(task, plan_kills(scenarios[task.path], task.seed))
+        search = _Search(task, plan_kills(scenarios[task.path], task.seed), kinds)
+        search.choose_faults(scenarios[task.path])
         search.run(jobs, keep_going=keep_going, quiet=json_output)
         if json_output:
             print(json.dumps(_as_json(search)), flush=True)
@@ -48,68 +78,86 @@ def explore(
 
 @dataclass
 class _Search:
-    """The kills of one scenario and seed."""
+    """The faults of one scenario and seed."""
 
     task: SweepTask
     plan: Plan
-    outcomes: list[KillOutcome] = field(default_factory=list)
-    files: dict[Kill, Path] = field(default_factory=dict)
+    kinds: tuple[FaultKind, ...]
+    faults: list[Fault] = field(default_factory=list)
+    unplanned: list[Missed] = field(default_factory=list)
+    outcomes: list[Outcome] = field(default_factory=list)
+    files: dict[Fault, Path] = field(default_factory=dict)
     """The saved scenarios of the failures to report."""
 
+    def choose_faults(self, scenario: Scenario) -> None:
+        if self.plan.baseline.verdict is Verdict.BROKEN:
+            return
+        self.faults, self.unplanned = plan_faults(scenario, self.plan.log, self.kinds)
+        if FaultKind.KILL in self.kinds:
+            self.faults[:0] = self.plan.kills
+            self.unplanned[:0] = [Missed(FaultKind.KILL, *missed) for missed in self.plan.missed]
+
     def run(self, jobs: int, *, keep_going: bool, quiet: bool) -> None:
-        kills, count = self.plan.kills, Counter[int]()
-        runs = parallel_map(partial(try_kill, self.task), kills, min(jobs, len(kills)))
-        with closing(runs), closing(with_progress(runs, len(kills), count, quiet=quiet)) as outcomes:
+        faults, count = self.faults, Counter[int]()
+        counts = None if self.kinds == DEFAULT_KINDS else count_results(self.plan.baseline.history)
+        runs = parallel_map(partial(try_fault, self.task, counts=counts), faults, min(jobs, len(faults)))
+        with closing(runs), closing(with_progress(runs, len(faults), count, quiet=quiet)) as outcomes:
             for outcome in outcomes:
-                count[outcome.exit_code] += 1
+                count[0 if outcome.why_void else outcome.exit_code] += 1
                 self.outcomes.append(outcome)
-                # Until a check has survived some kill, its failure may have nothing to do with the line.
-                if self.failures and not keep_going and not self._common_failures():
+                if self.failures and not keep_going and not self._needs_next_kill():
                     break
         for failure in self.failures if keep_going else self.failures[:1]:
-            self.files[failure.kill] = save_failure(failure, f"The server is {_title(failure)}.")
+            subject = "program" if failure.fault.location.server in self.plan.baseline.history.programs else "server"
+            self.files[failure.fault] = save_failure(failure, f"The {subject} is {_title(failure)}.")
 
     @property
-    def failures(self) -> list[KillOutcome]:
+    def failures(self) -> list[Outcome]:
         return [outcome for outcome in self.outcomes if outcome.broken]
 
     @property
-    def tried(self) -> list[KillOutcome]:
-        return [outcome for outcome in self.outcomes if outcome.has_happened]
+    def tried(self) -> list[Outcome]:
+        return [outcome for outcome in self.outcomes if outcome.is_tried]
+
+    def tried_of(self, kind: FaultKind) -> list[Outcome]:
+        return [outcome for outcome in self.tried if outcome.fault.kind is kind]
 
     @property
-    def lines(self) -> int:
-        locations = [outcome.kill.location for outcome in self.tried]
-        return len({location.place.callers[-1:] or location for location in locations})
-
-    @property
-    def missed(self) -> list[tuple[Location, str]]:
-        diverged = [(outcome.kill.location, _DIVERGED) for outcome in self.outcomes if not outcome.has_happened]
-        return [*self.plan.missed, *diverged]
+    def missed(self) -> list[Missed]:
+        untried = [outcome for outcome in self.outcomes if not outcome.is_tried]
+        missed = [Missed(outcome.fault.kind, outcome.fault.location, _why_untried(outcome)) for outcome in untried]
+        return [*self.unplanned, *missed]
 
     @property
     def always_broken(self) -> list[Target]:
-        return self._common_failures() if len(self.tried) > 1 else []
+        return self._common_failures() if len(self.tried_of(FaultKind.KILL)) > 1 else []
 
     @property
     def exit_code(self) -> int:
         codes = [outcome.exit_code for outcome in (*self.tried, *self.failures)]
         return worst_exit_code([self.plan.baseline.verdict.exit_code, *(codes or [Verdict.INCONCLUSIVE.exit_code])])
 
+    def _needs_next_kill(self) -> bool:
+        """Until a check has survived some kill, its failure may have nothing to do with the line."""
+        left = self.faults[len(self.outcomes) :]
+        return bool(left) and left[0].kind is FaultKind.KILL and bool(self._common_failures())
+
     def _common_failures(self) -> list[Target]:
-        tried = self.tried
+        tried = self.tried_of(FaultKind.KILL)
         candidates = tried[0].broken if tried else []
         return [target for target in candidates if all(target in outcome.broken for outcome in tried)]
 
 
 def _show(search: _Search) -> None:
     task, baseline = search.task, search.plan.baseline
+    is_default = search.kinds == DEFAULT_KINDS
     if baseline.verdict is Verdict.BROKEN:
         print_result(baseline, task.path)
         save_random_faults(task.path, baseline)
-        print_notes(["no kill was tried, because the scenario fails as it is written"])
+        print_notes([f"no {'kill' if is_default else 'fault'} was tried, because the scenario fails as it is written"])
         return
-    print_text(f"palm simulate {shlex.quote(task.path)} --seed {task.seed} --explore")
+    option = "" if is_default else f" --faults {','.join(kind.value for kind in search.kinds)}"
+    print_text(f"palm simulate {shlex.quote(task.path)} --seed {task.seed} --explore{option}")
     if baseline.verdict is Verdict.INCONCLUSIVE:
         print_checks(baseline.verdict, "as it is written", baseline.checks)
     _show_outcomes(search)
@@ -118,50 +166,94 @@ def _show(search: _Search) -> None:
         print_checks(verdict, title, baseline.checks if verdict is Verdict.HOLDS else ())
     else:
         print_text(f"FAILED  {title}")
-    for location, reason in search.missed:
-        print_text(f"missed  the kill after {_describe(location)} did not happen: {reason}")
+    for kind, location, reason in search.missed:
+        fault = f"{_NOUNS[kind]} {'after' if kind.is_kill else 'of'} {_describe(location)}"
+        print_text(f"missed  the {fault} {'did not happen' if kind.is_kill else 'was not tested'}: {reason}")
     print_warning(baseline.total_failure)
     print_warning(baseline.private_variables)
     print_notes(_notes(search))
 
 
 def _show_outcomes(search: _Search) -> None:
+    without_fault = trace_without_fault(search.failures[0]) if search.failures else None
     for outcome in search.outcomes:
-        file = search.files.get(outcome.kill)
-        is_inconclusive = outcome.has_happened and outcome.exit_code == Verdict.INCONCLUSIVE.exit_code
+        file = search.files.get(outcome.fault)
+        is_inconclusive = outcome.is_tried and outcome.exit_code == Verdict.INCONCLUSIVE.exit_code
         if file is None and not is_inconclusive:
             continue
-        if file is not None and outcome.broken == search.always_broken and outcome is not search.failures[0]:
+        is_repeat = outcome.fault.kind is FaultKind.KILL and outcome.broken == search.always_broken
+        if file is not None and is_repeat and outcome is not search.failures[0]:
             print_text(f"also    {_title(outcome)}")
         else:
             _show_checks(outcome)
-        print_text(f"step    {outcome.kill.step}")
+            if file is not None and without_fault is not None and (account := account_of(outcome, without_fault)):
+                print_text(f"\n{indent(account, '  ')}\n")
+        print_text(f"step    {outcome.fault.step}")
         if file is not None:
             print_text(f"replay  palm simulate {shlex.quote(display_path(file))}")
         print()
 
 
-def _show_checks(outcome: KillOutcome) -> None:
+def _show_checks(outcome: Outcome) -> None:
     if (result := outcome.result) is None:
         print_text(f"FAILED  {_title(outcome)}\n  {outcome.error}")
     else:
         checks = [check for check in result.checks if check.verdict is not Verdict.HOLDS]
-        print_checks(result.verdict, _title(outcome), checks)
+        print_checks(result.verdict, _title(outcome), [check for check in checks if check not in outcome.excused])
         print_notes(result.notes)
-    for depth, line in enumerate(reversed(outcome.kill.location.place.callers) if outcome.has_happened else ()):
+    print_notes(_advice(outcome))
+    for depth, line in enumerate(reversed(outcome.fault.location.place.callers) if outcome.has_happened else ()):
         print_text(f"{'from' if depth else 'line'}    {_position(line)}: {line.text}")
 
 
+def _advice(outcome: Outcome) -> list[str]:
+    if not outcome.broken or not outcome.has_happened:
+        return []
+    if outcome.fault.kind is FaultKind.KILL_PROGRAM:
+        restart = "a killed program starts again from its first line"
+        return [
+            f"{restart}; if this one only drives the test and cannot be repeated, leave kill-program out of --faults"
+        ]
+    if not outcome.failed:
+        return []
+    shown = [f"message {sequence} of {caller} ({error})" for caller, sequence, error in outcome.failed[:MAX_EXAMPLES]]
+    more = len(outcome.failed) - len(shown)
+    messages = ", ".join(shown) + (f" and {more} more" if more else "")
+    advice = [f"the {_NOUNS[outcome.fault.kind]} failed {messages}"]
+    if outcome.result is None or any(target.check in ("custom", "program") for target in outcome.broken):
+        advice.append(
+            "a correct server may pass such an error on, but your own checks are never excused: unless this is a bug, "
+            "the check must allow for the messages that failed, or the function needs `retries`"
+        )
+    return advice
+
+
 def _summary(search: _Search) -> str:
-    if not (search.plan.kills or search.missed):
-        return "nothing to try, because no server made a lasting write or sent anything that `intercept` can reach"
-    lines, kills = search.lines, len(search.tried)
-    summary = f"tried {lines} line{'s' * (lines != 1)} with {kills} kill{'s' * (kills != 1)}"
+    if not (search.faults or search.missed):
+        reasons = " and ".join(_NOTHING_TO_TRY[kind] for kind in search.kinds)
+        if len(search.kinds) > 1 and FaultKind.DELAY in search.kinds:  # its reason includes the others
+            reasons = _NOTHING_TO_TRY[FaultKind.DELAY]
+        return f"nothing to try, because {reasons} that `intercept` can reach"
+    *others, last = (_counted(len(search.tried_of(kind)), _NOUNS[kind]) for kind in search.kinds)
+    faults = f"{', '.join(others)} and {last}" if others else last
+    summary = f"tried {_counted(_count_lines(search.tried), 'line')} with {faults}"
     if search.failures:
         summary += f", of which {len(search.failures)} failed"
-    if len(search.outcomes) < len(search.plan.kills) or len(search.files) < len(search.failures):
+    if excused := [outcome for outcome in search.tried if outcome.excused and not outcome.broken]:
+        checks = ", ".join(dict.fromkeys(check.check for outcome in excused for check in outcome.excused))
+        summary += f"; in {_counted(len(excused), 'run')} the fault reached the caller, which excused {checks}"
+    if len(search.outcomes) < len(search.faults) or len(search.files) < len(search.failures):
         summary += "; use --keep-going for the others"
     return summary
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def _count_lines(outcomes: list[Outcome]) -> int:
+    locations = [outcome.fault.location for outcome in outcomes]
+    return len({location.place.callers[-1:] or location for location in locations})
 
 
 def _notes(search: _Search) -> list[str]:
@@ -176,12 +268,42 @@ def _notes(search: _Search) -> list[str]:
     if search.always_broken:
         checks = ", ".join(map(str, search.always_broken))
         notes.append(f"every kill breaks the same check ({checks}): it may allow no crash at all")
+    if not search.failures and search.plan.baseline.verdict is not Verdict.BROKEN:
+        notes += _notes_on_untried(search)
     return notes
 
 
-def _title(outcome: KillOutcome) -> str:
-    location = _describe(outcome.kill.location)
-    return f"killed after {location}" if outcome.has_happened else f"given a kill that missed {location}"
+def _notes_on_untried(search: _Search) -> list[str]:
+    notes = []
+    if left_out := [kind.value for kind in FaultKind if kind not in search.kinds]:
+        notes.append(f"kinds of fault not tried: {', '.join(left_out)}; add --faults all")
+    planned = {fault.kind for fault in search.faults} | {missed.kind for missed in search.unplanned}
+    for kind in search.kinds if planned else ():  # otherwise the summary says it
+        if kind not in planned:
+            notes.append(f"{kind.value} was not tried, because {_NOTHING_TO_TRY[kind]} that `intercept` can reach")
+    kills = Counter(outcome.fault.location.server for outcome in search.tried_of(FaultKind.KILL_PROGRAM))
+    writes = search.plan.log.program_writes
+    at_location = Counter(write.location for write in writes if write.has_changes)
+    for program in dict.fromkeys(write.location.server for write in writes):
+        most = max((count for location, count in at_location.items() if location.server == program), default=0)
+        if not kills[program]:
+            notes.append(f"the program {program} wrote and got no kill")
+        elif most > MAX_PROGRAM_KILLS + 1:
+            limit = f"only the first {MAX_PROGRAM_KILLS} and the last are sure of a kill"
+            notes.append(f"the program {program} made {most} writes at one place, of which {limit}")
+    return notes
+
+
+def _why_untried(outcome: Outcome) -> str:
+    diverged = f"the run differed before the {_NOUNS[outcome.fault.kind]}; look for nondeterminism with --guard"
+    return outcome.why_void or diverged
+
+
+def _title(outcome: Outcome) -> str:
+    kind, location = outcome.fault.kind, _describe(outcome.fault.location)
+    if not outcome.has_happened:
+        return f"given a {_NOUNS[kind]} that missed {location}"
+    return f"{_PARTICIPLES[kind]} {location}"
 
 
 def _describe(location: Location) -> str:
@@ -196,21 +318,45 @@ def _position(line: SourceLine) -> str:
 
 def _as_json(search: _Search) -> dict[str, Any]:
     verdict, notes = _VERDICTS.get(search.exit_code), _notes(search)
+    kills = [outcome for outcome in search.outcomes if outcome.fault.kind is FaultKind.KILL]
+    missed_kills = [missed for missed in search.missed if missed.kind is FaultKind.KILL]
     return {
         **as_json(search.plan.baseline),
         "verdict": "failed" if verdict is None else verdict.value,
         **({"notes": notes} if notes else {}),
-        "lines": search.lines,
-        "kills": [_outcome_as_json(outcome, search.files.get(outcome.kill)) for outcome in search.outcomes],
-        "missed": [_location_as_json(location) | {"why": reason} for location, reason in search.missed],
+        "lines": _count_lines(search.tried_of(FaultKind.KILL)),
+        "kills": [_outcome_as_json(outcome, search.files.get(outcome.fault)) for outcome in kills],
+        "missed": [_location_as_json(location) | {"why": reason} for _, location, reason in missed_kills],
         "unreachable": search.plan.unreachable,
+        **({} if search.kinds == DEFAULT_KINDS else {"faults": _other_faults_as_json(search)}),
     }
 
 
-def _outcome_as_json(outcome: KillOutcome, file: Path | None) -> dict[str, Any]:
+def _other_faults_as_json(search: _Search) -> list[dict[str, Any]]:
+    faults: list[dict[str, Any]] = [
+        {
+            "fault": outcome.fault.kind.value,
+            **_outcome_as_json(outcome, search.files.get(outcome.fault)),
+            "excused": [check.check for check in outcome.excused],
+            "failed_messages": [failed._asdict() for failed in outcome.failed],
+            **({} if outcome.is_tried else {"why": _why_untried(outcome)}),
+            **({"verdict": Verdict.INCONCLUSIVE.value} if outcome.why_void else {}),
+        }
+        for outcome in search.outcomes
+        if outcome.fault.kind is not FaultKind.KILL
+    ]
+    no_run: dict[str, Any] = {"step": None, "happened": False, "found": None, "verdict": None}
+    no_run |= {"excused": [], "failed_messages": []}
+    for kind, location, reason in search.unplanned:
+        if kind is not FaultKind.KILL:
+            faults.append({"fault": kind.value, **_location_as_json(location), **no_run, "why": reason})
+    return faults
+
+
+def _outcome_as_json(outcome: Outcome, file: Path | None) -> dict[str, Any]:
     return {
-        **_location_as_json(outcome.kill.location),
-        "step": outcome.kill.step,
+        **_location_as_json(outcome.fault.location),
+        "step": outcome.fault.step,
         "happened": outcome.has_happened,
         "found": None if file is None else str(file),
         **({"verdict": "failed", "error": outcome.error} if outcome.result is None else as_json(outcome.result)),

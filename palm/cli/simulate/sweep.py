@@ -18,9 +18,9 @@ from palm.sim.repeats import describe_repeats
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from palm.lab.kill_search import KillOutcome
+    from palm.lab.faults.runs import Outcome as FaultOutcome
 
-Outcome = TypeVar("Outcome", bound="SweepOutcome | KillOutcome")
+Outcome = TypeVar("Outcome", bound="SweepOutcome | FaultOutcome")
 
 SEVERITY = (0, 2, 1, 3)
 """The exit codes, from best to worst. A failed check is worse than an inconclusive run. An error in the simulator

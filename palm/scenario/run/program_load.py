@@ -13,6 +13,7 @@ from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.portal import SimWorld
+from palm.sim.timeline.functions import error_types_of
 from palm.sim.user_code.user_files import describe_error
 
 RESTART_AFTER_NS = NANOSECONDS
@@ -28,6 +29,8 @@ class ProgramLoad:
         self._main = check_or_program_of(block.run, analyze_fakes(scenario).variables_of_programs())
         self._starts = 0
         self._error = ""
+        self.error_types: tuple[str, ...] = ()
+        """The names of the classes of the exception that has ended the program for good, and of its causes."""
         self.client.on_kill.append(self._restart)
         self._kernel.call_at(block.start_ns, self._start)
 
@@ -58,6 +61,7 @@ class ProgramLoad:
             if isinstance(error, errors.NoSuchServer):
                 self._error = with_cause_of_absence(self._error, self._cluster, self._cluster.instances)
             is_final = not _is_outage(error)
+            self.error_types = error_types_of(error) if is_final else ()
         client.close()
         self.has_ended = is_final
         self.client.kill()  # the process exits

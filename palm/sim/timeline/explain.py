@@ -27,6 +27,7 @@ MAX_LISTED_WAITS = 3
 MAX_LISTED_REPEATS = 3
 MAX_LISTED_COLUMNS = 8
 MAX_TEXT_ROWS = 40
+MAX_ROWS_AFTER_FAULT = 24
 MAX_CODE_CHARACTERS = 70
 MAX_VALUE_CHARACTERS = 40
 MAX_COMPARED_EXECUTIONS = 200
@@ -66,6 +67,13 @@ class Explanation:
                 if step.kind == EVENT or step.execution in self.involved or (has_own_fault and step.execution is None)
             ]
         return "\n".join([*self.summary, *([""] if self.summary else []), *_table(steps)])
+
+    def as_text_from(self, first: Step) -> str:
+        """Like `as_text`, but with only a short table of the steps from `first` on."""
+        steps = _without_polling([step for step in self.steps() if step.index >= first.index])
+        if len(steps) > MAX_ROWS_AFTER_FAULT:  # background work stays, because it is often the recovery
+            steps = [step for step in steps if step.execution is None or step.execution in self.involved]
+        return "\n".join([*self.summary, "", *_table(steps, MAX_ROWS_AFTER_FAULT, rest="follow")])
 
 
 def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_delayed: bool = False) -> Explanation:
@@ -440,7 +448,21 @@ def _is_shown(step: Step) -> bool:
     return step.kind != SEND and step.outcome != STORE_NOT_READY
 
 
-def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS) -> list[str]:
+def _without_polling(steps: list[Step]) -> list[Step]:
+    """Keep only the first of the background steps that do the same with the same outcome."""
+    seen: set[Hashable] = set()
+    kept = []
+    for step in steps:
+        key = step.instance, step.source, step.description, step.outcome
+        if step.kind == EVENT:
+            seen.clear()  # a restarted process may repeat what it did before
+        if not step.is_in_background or key not in seen:
+            kept.append(step)
+        seen.add(key)
+    return kept
+
+
+def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS, rest: str = "are in the HTML report") -> list[str]:
     if not steps:
         return []
     runs = [list(same) for _, same in groupby(steps, lambda step: (step.execution, _row(step)[1:]))]
@@ -451,7 +473,7 @@ def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS) -> list[str]:
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     lines = ["  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows]
     if len(shown) < len(runs):
-        lines.append(f"({len(steps) - sum(map(len, shown))} more steps are in the HTML report)")
+        lines.append(f"({len(steps) - sum(map(len, shown))} more steps {rest})")
     return lines
 
 

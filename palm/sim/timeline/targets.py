@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from palm.sim.timeline.model import Step
+from palm.sim.user_code.effects import Effect
 
 _NAME = r"""(?:["`\w]+\.)?["`]?(\w+)["`]?"""
 _VALUE = r"('[^']*'|-?\d[\d.]*)"
@@ -59,7 +60,7 @@ def key_of(step: Step) -> str | None:
     return words[1] if len(words) > 1 else None
 
 
-def is_transaction_control(step: Step, excluding: tuple[str, ...] = ()) -> bool:
+def is_transaction_control(step: Step | Effect, excluding: tuple[str, ...] = ()) -> bool:
     """Whether a step only begins, ends or configures a transaction, with a verb that is not in `excluding`."""
     match = _TRANSACTION_CONTROL.fullmatch(step.description)
     return match is not None and match[1].upper() not in excluding

@@ -1,0 +1,213 @@
+"""Finds the messages that a delay or a refusal has failed, and the checks that fail only for lack of their results.
+
+A correct server may pass such an error on to its caller. A custom check is never excused, because only its author knows
+what a failed message may leave behind. Nor does a failed task excuse anything, since nobody was told.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+from palm import errors
+from palm.lab.faults.tracing import MessageKey, Sender, Trace
+from palm.scenario.checks.checkers import never
+from palm.scenario.checks.evaluate import run_check
+from palm.scenario.checks.verdict import CheckResult, Verdict
+from palm.scenario.expectations import CHECKS, ExactlyOnce, ExpectedResults, Goodput
+from palm.scenario.run.simulation import Result
+from palm.scenario.scenario import Scenario
+from palm.sim.history import Entry, EntryKind, History, belongs_to_job
+from palm.sim.kernel import FOREVER
+from palm.sim.timeline.expected_errors import RECOVERY_NS, FaultSpan, has_own_error, is_timeout, may_raise
+from palm.sim.timeline.model import Execution
+
+ResultCounts = Mapping[MessageKey, int]
+"""How many results each message has without a fault. A generator may have any number."""
+
+_NEEDS_ENOUGH_RESULTS = ("in-order", "per-key-order", "latency")
+"""The checks that are inconclusive if too few results were delivered."""
+_FAILURES = (EntryKind.FAILED, EntryKind.EXPIRED)
+_HANDLER_FAILED = errors.HandlerFailed.__name__
+
+
+class FailedMessage(NamedTuple):
+    """A message whose caller got an error that the fault explains."""
+
+    caller: str
+    """The job of the load, or the program."""
+    sequence: int
+    error: str
+
+
+class Excuses:
+    """The errors of one run that its fault explains.
+
+    Attributes:
+        failed: The messages of the load with such an error, and then those of the programs.
+    """
+
+    def __init__(self, trace: Trace, fault: FaultSpan, history: History) -> None:
+        self._trace, self._fault, self._history = trace, fault, history
+        self._executions = trace.timeline.executions
+        entries = history.entries
+        self._sent_ns = {(entry.job, entry.sequence): entry.at for entry in entries if entry.kind is EntryKind.SENT}
+        self._failures = [entry for entry in entries if entry.kind in _FAILURES and entry.at >= fault.at_ns]
+        self._explained = self._find_explained_calls()
+        self._ends = self._find_explained_ends()
+        self._in_programs = self._find_failures_in_programs()
+        self.failed = [FailedMessage(end.job, end.sequence, end.detail or end.kind.value) for end in self._ends]
+        self.failed += self._in_programs
+
+    def covers(self, check: CheckResult, scenario: Scenario, result: Result, counts: ResultCounts) -> bool:
+        """Whether a check that does not hold would hold if the failed messages had their results."""
+        if check.check == "program":
+            return self._covers_program(check.subject, result.program_errors.get(check.subject, ()))
+        if not self._ends:
+            return False
+        if check.check in _NEEDS_ENOUGH_RESULTS:
+            has_lost_result = any(belongs_to_job(end.job, check.subject) for end in self._ends)
+            return check.verdict is Verdict.INCONCLUSIVE and has_lost_result
+        if check.check == "results":
+            return self._covers_results(check.subject, scenario, counts)
+        verdicts = self._verdicts_if_delivered(check, scenario)
+        return set(verdicts) == {Verdict.HOLDS}
+
+    # -- checks -------------------------------------------------------------------------------------------------------
+
+    def _covers_program(self, name: str, error_types: tuple[str, ...]) -> bool:
+        if not error_types or error_types[0] == AssertionError.__name__:
+            return False  # a program's assertion is a custom check
+        return _HANDLER_FAILED in error_types and any(failed.caller == name for failed in self._in_programs)
+
+    def _covers_results(self, job: str, scenario: Scenario, counts: ResultCounts) -> bool:
+        [block] = [block for block in scenario.load if block.id == job]
+        checks = [
+            check for check in scenario.expect.finally_ if isinstance(check, ExpectedResults) and check.job == job
+        ]
+        for name in block.client_job_names:
+            failed = {end.sequence for end in self._ends if end.job == name}
+            lost = sum(counts.get((name, sequence), 0) for sequence in failed)
+            lost -= sum(item.result is not None for item in self._history.received[name] if item.sequence in failed)
+            received = Counter(self._history.results[name])
+            for check in checks:
+                expected = Counter(check.expected)
+                if received - expected or (expected - received).total() > lost:
+                    return False
+        return True
+
+    def _verdicts_if_delivered(self, result: CheckResult, scenario: Scenario) -> list[Verdict]:
+        ends = {*self._ends, *self._ends_of_nested_calls()}
+        entries = [end._replace(kind=EntryKind.DELIVERED) if end in ends else end for end in self._history.entries]
+        history, jobs = replace(self._history, entries=entries), {job.id: job for job in scenario.load}
+        again = [never(event, history) for event in scenario.expect.never]
+        for check in scenario.expect.finally_:
+            is_same = type(check) is CHECKS.get(result.check)
+            if isinstance(check, ExactlyOnce | Goodput) and is_same and check.job == result.subject:
+                names = jobs[check.job].client_job_names
+                again += [run_check(replace(check, job=name), history, {}, jobs) for name in names]
+        return [other.verdict for other in again if other.check == result.check]
+
+    # -- messages -----------------------------------------------------------------------------------------------------
+
+    def _find_explained_ends(self) -> list[Entry]:
+        calls = self._calls_by_message(Sender.LOAD)
+        ends = []
+        # A message that is sent later may wait behind one that has failed, but must not fail once the backlog is gone.
+        backlog_ends_ns = self._fault.end_ns
+        for entry in self._failures:
+            key = entry.job, entry.sequence
+            is_in_backlog = key in self._trace.hit or self._sent_ns.get(key, FOREVER) < backlog_ends_ns
+            if entry.job and is_in_backlog and self._explains_end(entry, calls.get(key, [])):
+                ends.append(entry)
+                backlog_ends_ns = max(backlog_ends_ns, entry.at)
+        return ends
+
+    def _ends_of_nested_calls(self) -> list[Entry]:
+        """Return the failures that servers got while a failed message was in flight. Their jobs have no names."""
+        spans = [(self._sent_ns[end.job, end.sequence], end.at) for end in self._ends]
+        unnamed = [entry for entry in self._failures if not entry.job]
+        return [entry for entry in unnamed if any(start <= entry.at <= end for start, end in spans)]
+
+    def _explains_end(self, end: Entry, calls: list[Execution]) -> bool:
+        is_hit = (end.job, end.sequence) in self._trace.hit
+        if end.kind is EntryKind.EXPIRED:
+            return self._explains_timeout(end, calls)
+        # Only the last try of a stage counts: a retry that fails in another way has a bug of its own.
+        last_tries = {(call.function, call.payload): call for call in calls if call.began_ns <= end.at}.values()
+        raised = [call for call in last_tries if has_own_error(call) and (call.ended_ns or 0) <= end.at]
+        if raised:
+            return all(call in self._explained for call in raised)
+        if self._fault.name == "refuse":
+            return is_hit and self._fault.execution is None  # a middleware has made the request
+        # No function has raised, so PALM has failed the message, as when the function's `timeout` expires.
+        kind, _, _ = end.detail.partition(":")
+        return is_timeout([kind], "") and self._explains_timeout(end, calls)
+
+    def _explains_timeout(self, end: Entry, calls: list[Execution]) -> bool:
+        """A timeout is explained if it came soon after the fault, and the calls that it left behind ended properly."""
+        if end.at > self._fault.end_ns + RECOVERY_NS:
+            return False
+        hit = [] if self._fault.execution is None else [self._fault.execution]
+        for call in (*hit, *calls):
+            if not call.outcome or (has_own_error(call) and call not in self._explained):
+                return False
+        return True
+
+    def _find_failures_in_programs(self) -> list[FailedMessage]:
+        last_tries = {call.message: call for call in self._executions if self._is_from(call, Sender.PROGRAM)}
+        return [
+            FailedMessage(program, sequence, call.result)
+            for call in last_tries.values()
+            if call in self._explained
+            for program, sequence in self._trace.messages[call]
+        ]
+
+    def _calls_by_message(self, sender: Sender) -> dict[MessageKey, list[Execution]]:
+        calls: dict[MessageKey, list[Execution]] = {}
+        for call in self._executions:
+            for key in self._trace.messages[call] if self._is_from(call, sender) else ():
+                calls.setdefault(key, []).append(call)
+        return calls
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+
+    def _find_explained_calls(self) -> set[Execution]:
+        """Return the calls whose exception the fault explains, also through the servers that they have called."""
+        explained = set()
+        nested = [call for call in self._executions if self._is_from(call, Sender.SERVER)]
+        # Each failure has one caller, so it cannot also explain another message that has failed at the same time.
+        callers_left = {call: len(self._trace.messages[call]) for call in nested}
+        for call in sorted(filter(has_own_error, self._executions), key=lambda call: call.ended_ns or 0):
+            if may_raise(call, self._fault):
+                explained.add(call)
+            elif _HANDLER_FAILED in call.error_types:
+                for inner in nested:
+                    is_cause = inner in explained or self._has_timed_out(inner, call)
+                    if callers_left[inner] and is_cause and _began_during(inner, call):
+                        callers_left[inner] -= 1
+                        explained.add(call)
+                        break
+        return explained
+
+    def _has_timed_out(self, inner: Execution, caller: Execution) -> bool:
+        """Whether a delay has kept a nested call running until its caller failed, or until it was cancelled."""
+        if self._fault.name != "delay" or not inner.outcome or has_own_error(inner):
+            return False
+        ended_ns = inner.ended_ns or 0
+        was_cut_short = inner.outcome != "returned" or ended_ns >= (caller.ended_ns or 0)
+        return was_cut_short and inner.began_ns <= self._fault.end_ns and ended_ns >= self._fault.at_ns
+
+    def _is_from(self, call: Execution, sender: Sender) -> bool:
+        return self._trace.senders.get(call) is sender
+
+
+def _began_during(inner: Execution, call: Execution) -> bool:
+    return call.began_ns <= inner.began_ns <= (call.ended_ns or FOREVER)
+
+
+def count_results(history: History) -> ResultCounts:
+    received = history.received.items()
+    return Counter((job, item.sequence) for job, items in received for item in items if item.result is not None)

@@ -1,0 +1,475 @@
+"""`palm simulate --explore --faults` also delays and refuses operations, and kills a scenario's programs."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from palm.cli.main import main
+from palm.lab.faults.kinds import FaultKind
+from palm.lab.faults.plan import plan_faults
+from palm.lab.faults.runs import try_fault
+from palm.lab.faults.tracing import Trace
+from palm.lab.kill_search import plan_kills
+from palm.lab.sweep import SweepTask
+from palm.scenario.run.simulation import run
+from palm.scenario.scenario import load, parse
+from tests.support.tools import require
+from tests.testing.ticket_bugs import BUGS_BY_FAULT, plant
+
+APP = """
+import asyncio, json, os, sqlite3, threading, time
+from collections.abc import Iterator
+from contextlib import suppress
+import palm, redis, requests
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+def connect(**options):
+    return redis.Redis("cache", retry=Retry(NoBackoff(), 0), **options)
+
+def numbers(key):
+    return [int(item) for item in connect().lrange(key, 0, -1)]
+
+def bank(environ, respond):
+    respond("200 OK", [])
+    return [b"ok"]
+
+class Shop(palm.RegisteredServer):
+    def on_start(self):
+        self.cache = connect()
+        {start}
+
+    @palm.function({options})
+    {define} order(self, number: {hint}) -> {returns}:
+        {body}
+
+class Stock(palm.RegisteredServer):
+    @palm.function({stock_options})
+    def take(self, number: int) -> None:
+        {stock}
+
+{more}
+
+def check(history):
+    cache, failed = connect(), {{item.sequence for item in history.received.get("main", ()) if item.error}}
+    {check}
+"""
+SCENARIO = """
+palm: scenario/1
+name: shop
+about: The orders survive a fault.
+clock: {{limit: 25s, settle: 20s}}
+world:
+  hosts: {{edge: , one: , two: }}
+  services: {{cache: {{url: "redis://cache"}}, bank: {{url: "http://bank", run: "shop.py:bank"}}}}
+  env: {{DATA: "{{folder}}/data"}}
+  servers:
+    shop: {{run: "shop.py:Shop", hosts: [{hosts}], functions: [order]}}
+    stock: {{run: "shop.py:Stock", host: one, functions: [take]}}
+{work}
+expect:
+  finally: [{{check: custom, run: "shop.py:check"}}{checks}]
+{expect}
+"""
+LOAD = "load: [{{id: main, client: edge, route: [shop.order], messages: {{count: {count}, payload: numbers}}, {job}}}]"
+PROGRAM = 'programs: [{id: job, host: edge, run: "shop.py:main"}]'
+EXACTLY_ONCE = ", {check: exactly-once, job: main}"
+PUSH = "self.cache.rpush('log', number)"
+
+
+def write(folder, *body, count=3, job="window: 1", work=None, hosts="one", checks="", expect="", **parts):
+    defaults = {"start": "pass", "options": "", "stock_options": "", "stock": "pass", "more": "", "check": "pass"}
+    parts = defaults | {"define": "def", "hint": "int", "returns": "int | None"} | parts
+    (folder / "shop.py").write_text(APP.format(body="\n        ".join(body), **parts))
+    work = work or LOAD.format(count=count, job=job)
+    (folder / "shop.yaml").write_text(SCENARIO.format(work=work, hosts=hosts, checks=checks, expect=expect))
+    return folder / "shop.yaml"
+
+
+@pytest.fixture
+def explore(capsys):
+    def run_command(file, kinds, *options):
+        code = main(["simulate", str(file), "--explore", "--jobs", "1", *(["--faults", kinds] * bool(kinds)), *options])
+        output = "".join(capsys.readouterr())
+        return code, json.loads(output) if "--json" in options else output
+
+    return run_command
+
+
+def faults_of(file, kind):
+    scenario = load(file)
+    return plan_faults(scenario, plan_kills(scenario, 1).log, [kind])[0]
+
+
+def source_at(position):
+    file, _, number = position.rpartition(":")
+    return Path(file).read_text().splitlines()[int(number) - 1].strip()
+
+
+# -- aiming -----------------------------------------------------------------------------------------------------------
+
+REQUESTS = [
+    "self.cache.set('open', 1)",
+    "self.cache.get('write')",
+    "self.cache.pipeline().get('k').set('k', 1).execute()",
+    "requests.get('http://bank/set')",
+    "requests.post('http://bank/open')",
+]
+FILE_WRITE = "os.close(os.open(os.environ['DATA'] + '-set-get', os.O_CREAT | os.O_WRONLY))"
+TIMED = """
+def timed(self, index, number, operation):
+    began = time.time()
+    try:
+        operation()
+    except (OSError, redis.ConnectionError):
+        HIT.append(f"refused {index} {number}")
+    if time.time() - began > 2:
+        HIT.append(f"delayed {index} {number}")
+    assert not HIT, HIT.pop()
+HIT = []
+"""
+
+
+@settings(max_examples=2, deadline=None)
+@given(operations=st.lists(st.sampled_from([*REQUESTS, FILE_WRITE]), min_size=1, max_size=3), count=st.integers(1, 4))
+@example(operations=[FILE_WRITE, REQUESTS[3], REQUESTS[2], REQUESTS[0]], count=4)
+def test_each_place_gets_three_delays_and_each_request_a_refusal(operations, count, tmp_path_factory):
+    """The server reports which operation was hit. Their descriptions contain each other's commands."""
+    body = [f"timed(self, {index}, number, lambda: {operation})" for index, operation in enumerate(operations)]
+    check = "return ' '.join(item.error for item in history.received['main']).strip()"
+    file = write(tmp_path_factory.mktemp("shop"), *body, count=count, more=TIMED, check=check)
+    hits = []
+    for fault in faults_of(file, FaultKind.DELAY) + faults_of(file, FaultKind.REFUSE):
+        [report] = [check.why for check in run(parse(fault.added_to(str(file)), str(file)), 1).checks[1:2]]
+        hits.append(report.removeprefix("check: AssertionError: "))
+    places = range(len(operations))
+    delays = [f"delayed {index} {number}" for number in range(min(count, 3)) for index in places]
+    assert [hit for hit in hits if hit.startswith("delayed")] == delays
+    refused = sorted(int(hit.split()[1]) for hit in hits if not hit.startswith("delayed"))
+    assert refused == [index for index in places if operations[index] != FILE_WRITE]
+
+
+def test_fault_at_another_line_does_not_count(tmp_path):
+    file = write(tmp_path, PUSH, count=1)
+    faults = faults_of(file, FaultKind.DELAY) + faults_of(file, FaultKind.REFUSE)
+    assert [try_fault(SweepTask(str(file), 1), fault).is_tried for fault in faults] == [True, True]
+    write(tmp_path, "pass", PUSH, count=1)
+    assert [try_fault(SweepTask(str(file), 1), fault).is_tried for fault in faults] == [False, False]
+
+
+def test_timeline_does_not_change_the_run(tmp_path):
+    body = "await self.astore.put('set', b'v')", "await self.acall('stock.take', number)", "self.cache.set('k', 1)"
+    file = write(tmp_path, *body, "return 1", define="async def", job="window: 3", stock="connect().set('s', 1)")
+    for fault in faults_of(file, FaultKind.DELAY)[-2:]:
+        scenario, trace = parse(fault.added_to(str(file)), str(file)), Trace(fault, [])
+        assert run(scenario, 1, watcher=trace).trace_hash == run(scenario, 1).trace_hash
+        assert trace.location == fault.location
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("position", ["0", ">"])
+def test_empty_read_of_a_stream_does_not_get_the_kill(protocol, position, tmp_path):
+    start = f"self.cache = connect(protocol={protocol}); self.cache.xgroup_create('s', 'g', mkstream=True)"
+    add = "number == 1 and self.cache.xadd('s', {'n': 1})"
+    reads = [f"self.cache.xreadgroup('g', 'c', {{'s': {id!r}}})" for id in dict.fromkeys([">", position])]
+    file = write(tmp_path, add, *reads, count=2, start=start)
+    kills = [kill for kill in plan_kills(load(file), 1).kills if kill.location.place.callers[-1].text == reads[-1]]
+    assert kills[-1].nth == 2 * len(reads)
+
+
+# -- bugs -------------------------------------------------------------------------------------------------------------
+
+READ_AND_WRITE = (
+    "seen = set(json.loads(self.cache.get('k') or '[]'))",
+    "self.cache.set('k', json.dumps([*seen | {number}]))",
+)
+
+
+def test_delay_finds_a_lost_update_and_its_step_repeats_it(tmp_path, explore):
+    check = "assert len(json.loads(cache.get('k'))) == 4, 'lost'"
+    file = write(tmp_path, *READ_AND_WRITE, count=4, job="rate: 2/s", hosts="one, two", check=check)
+    code, output = explore(file, "all")
+    assert code == 1 and "BROKEN  delayed at SET" in output and "In between" in output
+    [saved] = map(load, (tmp_path / "found").iterdir())
+    file.write_text(file.read_text() + "script:\n  " + re.findall(r"^step +(.*)", output, re.MULTILINE)[-1])
+    pasted = run(load(file), 1)
+    assert pasted.trace_hash == run(saved, 1).trace_hash == saved.found.trace and "lost" in pasted.checks[1].why
+
+
+def test_delay_of_a_later_message_finds_what_the_next_one_would_repair(tmp_path, explore):
+    body = "count = self.cache.rpush('log', number)", "self.cache.set('count', count)"
+    check = "assert int(cache.get('count')) == 3"
+    file = write(tmp_path, *body, job="rate: 30/m", hosts="one, two", check=check)
+    _, report = explore(file, "delay", "--json", "--keep-going")
+    verdicts = [fault["verdict"] for fault in report["faults"] if fault["effect"] == "SET"]
+    assert verdicts == ["holds", "broken", "holds"]
+
+
+def test_refusal_finds_an_error_that_is_dropped(tmp_path, explore):
+    file = write(tmp_path, f"with suppress(redis.RedisError): {PUSH}", check="assert {*numbers('log')} == {0, 1, 2}")
+    code, report = explore(file, "all", "--json")
+    assert code == 1 and [kill["verdict"] for kill in report["kills"]] == ["holds"] and report["lines"] == 1
+    assert [(fault["fault"], bool(fault["found"])) for fault in report["faults"]][-2:] == [
+        ("delay", False),
+        ("refuse", True),
+    ]
+
+
+def test_account_shows_the_recovery_after_a_kill(tmp_path, explore):
+    claim = "if not self.cache.set(number, 1, nx=True): return"
+    code, output = explore(write(tmp_path, claim, PUSH, count=1, check="assert numbers('log')"), "")
+    assert code == 1 and "returned early, so `RPUSH log 0` never happened" in output
+    assert re.search(r"\*\*\* killed\n.* was started\n.* starts shop.order\n.* SET 0 1 NX -> nil\n", output)
+
+
+# -- excuses ----------------------------------------------------------------------------------------------------------
+
+GENERATOR = {"returns": "Iterator[int]"}
+IMPATIENT = "connect(socket_timeout=1).rpush('log', number)"
+ASYNC_PUSH = f"await asyncio.to_thread(lambda: {PUSH})"
+TAKE = "connect().rpush('log', number)"
+PASSED_ON = {
+    "refusal": ("refuse", [PUSH], {}),
+    "refusal as another error": ("refuse", ["try: " + PUSH, "except redis.RedisError: raise KeyError(1)"], {}),
+    "refusal in a called server": ("refuse", ["self.call('stock.take', number)"], {"stock": TAKE}),
+    "refusal in a batch": (
+        "refuse",
+        ["self.cache.rpush('log', *number)", "return number"],
+        {"options": "batch=3", "hint": "list[int]", "returns": "list[int]", "job": "window: 3"},
+    ),
+    "refusal of an enqueue": ("refuse", ["self.enqueue('stock.take', number)"], {}),
+    "refusal in a generator": ("refuse", ["yield 1", PUSH, "yield 2"], GENERATOR),
+    "timeout of a driver": ("delay", [IMPATIENT], {}),
+    "timeout of the function": ("delay", [ASYNC_PUSH], {"define": "async def", "options": "timeout=1"}),
+    "timeout of a call": ("delay", ["self.call('stock.take', number, timeout=1)"], {"stock": TAKE}),
+    "timeout of a called function": (
+        "delay",
+        ["self.call('stock.take', number)"],
+        {"stock": TAKE, "stock_options": "timeout=1"},
+    ),
+    "deadline": ("delay", [PUSH], {"job": "deadline: 1s, rate: 4/s", "count": 12}),
+}
+
+
+@pytest.mark.parametrize("name", PASSED_ON)
+def test_error_that_reaches_the_caller_excuses_the_missing_result(name, tmp_path, explore):
+    kind, body, parts = PASSED_ON[name]
+    never = "  never: [{seen: failed}, {seen: expired}]"
+    code, output = explore(write(tmp_path, *body, checks=EXACTLY_ONCE, expect=never, **parts), kind)
+    assert code == 0 and re.search(r"in \d runs? the fault reached the caller, which excused exactly-once", output)
+
+
+KEEPS_FAILING = "assert not self.__dict__.get('busy'); self.busy = True", PUSH, "self.busy = False"
+ONLY_ONCE = "assert self.__dict__.setdefault('seen', {}).setdefault(number, me := object()) is me"
+NOT_EXPLAINED = {
+    "later messages fail too": ("refuse", KEEPS_FAILING, {}),
+    "the retry fails in another way": ("refuse", [ONLY_ONCE, PUSH], {"options": "retries=1"}),
+    "a race raises": ("delay", [f"assert {PUSH} == number + 1"], {"job": "rate: 2/s", "hosts": "one, two"}),
+    "a race raises in a called server": (
+        "delay",
+        ["self.call('stock.take', number)"],
+        {
+            "stock": f"assert {TAKE} == number + 1",
+            "job": "rate: 2/s",
+            "hosts": "one, two",
+            "stock_options": "concurrency=2",
+        },
+    ),
+    "the call never ends": (
+        "delay",
+        ["began = time.time()", PUSH, "time.sleep(999 * (time.time() - began > 2))"],
+        {"job": "deadline: 1s", "count": 1},
+    ),
+    "later messages time out too": (
+        "delay",
+        ["if self.__dict__.get('busy'): raise TimeoutError", "self.busy = True", IMPATIENT, "self.busy = False"],
+        {"job": "rate: 20/m", "count": 2},
+    ),
+    "a task fails": ("refuse", ["self.enqueue('stock.take', number).result()"], {"stock": TAKE, "count": 1}),
+}
+
+
+@pytest.mark.parametrize("name", NOT_EXPLAINED)
+def test_error_that_the_fault_does_not_explain_is_a_failure(name, tmp_path, explore):
+    kind, body, parts = NOT_EXPLAINED[name]
+    code, output = explore(write(tmp_path, *body, checks=EXACTLY_ONCE, **parts), kind)
+    assert code == 1 and "BROKEN  exactly-once" in output and "fails as it is written" not in output
+
+
+@pytest.mark.parametrize(("factor", "excused"), [(1, ["results"]), (10, [])])
+def test_results_may_lack_only_those_of_the_failed_message(factor, excused, tmp_path, explore):
+    (tmp_path / "expected.txt").write_text("1\n2\n3\n0\n0\n0\n")
+    body = "self.cache.set(number, 1)", "yield 0", f"yield (number + 1) * (1 if self.cache.exists(0) else {factor})"
+    file = write(tmp_path, *body, checks=", {check: results, job: main, file: expected.txt}", **GENERATOR)
+    _, report = explore(file, "refuse", "--json")
+    assert report["faults"][0]["excused"] == excused
+
+
+@pytest.mark.parametrize(
+    ("check", "options", "expected_code"),
+    [
+        ("assert numbers('log') == [0, 1, 2]", "", 1),
+        ("assert numbers('log') == [0, 1, 2]", "retries=1", 0),
+        ("assert {*numbers('log')} == {0, 1, 2} - failed", "", 0),
+        ("[_, _, _] = numbers('log')", "", 3),
+    ],
+)
+def test_custom_check_is_never_excused(check, options, expected_code, tmp_path, explore):
+    code, output = explore(write(tmp_path, PUSH, check=check, options=options, checks=EXACTLY_ONCE), "refuse")
+    assert code == expected_code and "BROKEN  exactly-once" not in output
+    assert ("failed message 0 of main (ConnectionError" in output) == ("needs `retries`" in output) == bool(code)
+
+
+@pytest.mark.parametrize(
+    ("call", "expected_code"),
+    [
+        ("client.call('shop.order', 1)", 0),
+        ("assert client.run('job', [1], 'shop.order').ledger.delivered", 1),
+        ("client.enqueue('shop.order', 1).result()", 1),
+    ],
+)
+def test_program_may_raise_the_error_of_its_call(call, expected_code, tmp_path, explore):
+    code, output = explore(write(tmp_path, PUSH, work=PROGRAM, more=f"def main(client): {call}"), "refuse")
+    assert code == expected_code and ("which excused program" in output) == (not code)
+    assert "fails as it is written" not in output
+
+
+@pytest.mark.parametrize("kind", ["delay", "refuse"])
+def test_failed_start_is_not_a_bug(kind, tmp_path, explore):
+    file = write(
+        tmp_path, "self.cache.get('k')", start="connect(socket_timeout=1).ping()", checks=EXACTLY_ONCE, count=1
+    )
+    code, output = explore(file, kind)
+    assert code == 0 and "tried 1 line" in output and re.search("missed .* PING .* failed to start", output)
+
+
+def test_error_that_a_start_drops_is_a_bug(tmp_path, explore):
+    start = "with suppress(redis.RedisError): self.cache.set('ready', 1)"
+    assert explore(write(tmp_path, "pass", start=start, check="assert cache.get('ready')"), "refuse")[0] == 1
+
+
+def test_program_gets_no_refusal_and_its_own_timeout_is_not_a_bug(tmp_path, explore):
+    program = "def main(client): connect(socket_timeout=1).get('k'); client.call('shop.order', 1)"
+    file = write(tmp_path, PUSH, work=PROGRAM, more=program, options="retries=1", check="assert numbers('log')")
+    code, report = explore(file, "delay,refuse", "--json")
+    assert code == 0 and [(fault["fault"], fault["server"], "why" in fault) for fault in report["faults"]] == [
+        ("delay", "job", True),
+        ("delay", "shop", False),
+        ("refuse", "shop", False),
+    ]
+
+
+# -- named jobs -------------------------------------------------------------------------------------------------------
+
+JOB = """
+class Source(palm.Connector):
+    def read(self, position):
+        time.sleep(0.3)
+        start = 0 if position is None else position + 1
+        items = {read}
+        return [(start + index, int(item)) for index, item in enumerate(items)] or None
+
+    def ack(self, position):
+        pass
+
+class Sink(palm.Connector):
+    def open(self, job):
+        {open}
+
+    def write(self, output):
+        for payload in output.payloads:
+            {write}
+
+def main(client):
+    connect().eval("if redis.call('SETNX', 'filled', 1) == 1 then redis.call('RPUSH', 'in', 0, 1, 2) end", 0)
+    client.run("job", Source(), "shop.order", into=Sink())
+"""
+CORRECT_JOB = {
+    "read": "connect().lrange('in', start, start)",
+    "open": "pass",
+    "write": "connect().sadd('out', payload)",
+    "body": "self.cache.sadd('seen', number)",
+}
+JOB_BUGS = {
+    "none": ("", {}),
+    "the source pops": ("kill-program", {"read": "connect().lpop('in', 1) or []"}),
+    "the sink starts afresh": ("kill-program", {"open": "connect().delete('out')"}),
+    "the server counts": ("kill", {"body": "self.cache.sadd('seen', self.cache.incr('n') - 1)"}),
+    "the server drops an error": (
+        "refuse",
+        {"body": "with suppress(redis.RedisError): self.cache.sadd('seen', number)"},
+    ),
+    "the server assumes an order": (
+        "delay",
+        {"body": "self.cache.sismember('seen', number + 1) or self.cache.sadd('seen', number)"},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", JOB_BUGS)
+def test_named_job_holds_and_each_kind_finds_its_bug(name, tmp_path, explore):
+    kind, changes = JOB_BUGS[name]
+    parts = CORRECT_JOB | changes
+    check = "assert cache.smembers('out') == cache.smembers('seen') == {b'0', b'1', b'2'}"
+    body, program = [parts["body"], "return number"], JOB.format(**parts)
+    file = write(tmp_path, *body, work=PROGRAM, more=program, options="retries=2", hosts="one, two", check=check)
+    code, report = explore(file, "all", "--json")
+    found = [fault.get("fault", "kill") for fault in report["kills"] + report["faults"] if fault["found"]]
+    assert (code, found) == ((1, [kind]) if kind else (0, []))
+    if not kind:
+        assert {fault["fault"] for fault in report["faults"] if fault["happened"]} == {
+            "kill-program",
+            "delay",
+            "refuse",
+        }
+        assert "notes" not in report and not any("why" in fault for fault in report["faults"])
+
+
+def test_ticket_shop_holds_under_all_faults(tmp_path, explore):
+    require("postgres")
+    plant(None, tmp_path)
+    code, report = explore(tmp_path / "quiet-day.yaml", "all", "--json")
+    assert code == 0 and not report["missed"] and not any("why" in fault for fault in report["faults"])
+    assert {fault["fault"] for fault in report["faults"]} == {"kill-program", "delay", "refuse"}
+
+
+@pytest.mark.parametrize("kind", BUGS_BY_FAULT)
+def test_each_kind_finds_its_bug_in_the_ticket_shop(kind, tmp_path, explore):
+    require("postgres")
+    plant(bug := BUGS_BY_FAULT[kind], tmp_path)
+    code, report = explore(tmp_path / "quiet-day.yaml", kind, "--json")
+    [failure] = [fault for fault in report["kills"] + report.get("faults", []) if fault["found"]]
+    assert code == 1 and failure["function"] == bug.function and bug.symptom in failure["checks"][0]["why"]
+
+
+def test_pass_names_the_kinds_and_programs_that_it_has_not_tried(tmp_path, explore):
+    program = "def main(client): client.call('shop.order', 1); [connect().set('k', 1) for _ in range(22)]"
+    file = write(tmp_path, "self.cache.set('k', 1)", work=PROGRAM, more=program)
+    code, report = explore(file, "", "--json")
+    assert code == 0 and "faults" not in report
+    assert report["notes"] == [
+        "kinds of fault not tried: kill-program, delay, refuse; add --faults all",
+        "the program job wrote and got no kill",
+    ]
+    _, output = explore(file, "kill-program")
+    assert "with 21 program kills" in output and "made 22 writes at one place" in output
+
+
+def test_pass_names_a_kind_that_had_nothing_to_try(tmp_path, explore):
+    code, output = explore(write(tmp_path, FILE_WRITE, count=1), "all")
+    assert code == 0 and "refuse was not tried, because no server made a request" in output
+    assert explore(write(tmp_path, FILE_WRITE, count=1), "refuse")[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [("--faults all", "--faults needs --explore"), ("--explore --faults kill,dely", "did you mean 'delay'")],
+)
+def test_bad_faults_option_is_an_error(options, message, tmp_path, capsys):
+    with pytest.raises(SystemExit, match="3"):
+        raise SystemExit(main(["simulate", str(write(tmp_path, PUSH)), *options.split()]))
+    assert message in capsys.readouterr().err
