@@ -7,10 +7,12 @@ Every mistake in a scenario raises a `palm.errors.ScenarioError` with a message 
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from palm.errors import ScenarioError
 from palm.scenario import yaml_strict
 from palm.scenario.calibration import apply_calibration
 from palm.scenario.distributions import shared_schemas
@@ -26,7 +28,17 @@ from palm.scenario.yaml_strict import YamlMapping
 
 def load(path: str | Path) -> Scenario:
     """Read and validate a scenario file."""
-    return parse(yaml_strict.read_file(path), str(path))
+    text = yaml_strict.read_file(path)
+    try:
+        return parse(text, str(path))
+    except ScenarioError as error:
+        if Path(path).suffix != ".py":
+            raise
+        raise ScenarioError(
+            f"{path}: expected a scenario, which is a YAML file, found a Python file. To test a server, run "
+            f"`palm check {shlex.quote(str(path))}`, write a pytest test (docs/testing.md), or name the server in a "
+            "scenario (docs/scenarios.md)"
+        ) from error
 
 
 def parse(text: str, file: str = "scenario") -> Scenario:

@@ -1,0 +1,31 @@
+"""Recognizes an error that a real client has raised in a simulated test, whose servers it cannot reach."""
+
+from __future__ import annotations
+
+from traceback import walk_tb
+from typing import Any
+
+from palm.client.connection import ClientConnection
+from palm.messaging.core import ClientCore
+from palm.sim.user_code.user_files import is_palm_file
+
+ADVICE = (
+    "This error comes from a real client, which cannot reach simulated servers: use `sim.client()` instead of "
+    "`palm.Client()`, or `sim.async_client()` instead of `palm.AsyncClient()`."
+)
+_REAL_MODULES = ("palm.net.client_world", "palm.net.host")
+"""The modules of a real client's world and signals. They are not imported, because they load ZeroMQ and gRPC."""
+
+
+def is_from_real_client(error: BaseException) -> bool:
+    """Whether the error has passed through a client of a real cluster. Its class depends on what is running there."""
+    frames = [frame for frame, _ in walk_tb(error.__traceback__) if is_palm_file(frame.f_code.co_filename)]
+    return any(_is_part_of_real_client(value) for frame in frames for value in list(frame.f_locals.values()))
+
+
+def _is_part_of_real_client(value: Any) -> bool:
+    if issubclass(type(value), ClientConnection):
+        value = vars(value).get("_palm_core")  # its constructor may have raised
+    if type(value) is ClientCore:
+        value = getattr(value, "world", None)
+    return type(value).__module__ in _REAL_MODULES
