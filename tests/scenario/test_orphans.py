@@ -8,6 +8,8 @@ from palm.core.server.node import ServerNode
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run import simulation
 from palm.scenario.scenario import load
+from palm.testbed.run import run_real
+from tests.support.real_runs import COMMAND, cheap_processes
 
 CODE = """
 import time
@@ -127,3 +129,15 @@ def test_state_of_a_closed_client_is_found_although_it_would_expire_too(run, mon
 
 def test_function_of_a_killed_caller_that_never_returns_is_found(run):
     assert "outer[0] runs" in orphans(run("hangs")).why
+
+
+@pytest.mark.long
+def test_killed_server_leaves_no_orphans_on_real_processes(tmp_path):
+    text = SCENARIO.format(program="calls", fault=KILL_SERVER, at_ms=700, checks="{check: no-orphans}")
+    program = 'programs:\n  - {id: job, host: edge, run: "maths.py:calls"}'
+    job = "load: [{id: main, client: edge, route: [outer.ask], messages: {count: 8, payload: numbers}}]"
+    (tmp_path / "maths.py").write_text(CODE)
+    (path := tmp_path / "s.yaml").write_text(text.replace(program, job))
+    with cheap_processes():
+        result = run_real(load(path), str(path), 1, command=COMMAND)
+    assert result.verdict is Verdict.HOLDS, result.checks
