@@ -62,6 +62,8 @@ class JournalView(NamedTuple):
     """For each server that has one, how long its oldest task that is due and free to run has waited."""
     retries: Sequence[AwaitedRetries] = ()
     namespace: str = "palm"
+    servers_with_only_dependents: Collection[str] = ()
+    """The servers whose `faults` would all fail again at once, because their parents are still failed."""
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
@@ -110,6 +112,8 @@ class JournalWatch:
         self._last_retries_read_s = 0.0
         self._failures: object = None
         """A summary of the failed tasks at the last read. They are grouped again only if it changes."""
+        self._dependents: tuple[object, Sequence[str]] = None, ()
+        """The last result of `_read_dependents`, after the summary for which it holds."""
 
     async def view(self) -> JournalView:
         if (self._reading is None or self._reading.done()) and time.monotonic() >= self._stale_at:
@@ -144,6 +148,7 @@ class JournalWatch:
                     explanations.holders(table),
                     last_failures=last_failures,
                     faults=faults,
+                    servers_with_only_dependents=self._read_dependents(list(faults), failures, backlogs),
                     oldest_waits_s=waits.oldest_waits_s(table),
                     namespace=table.namespace,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
@@ -172,6 +177,13 @@ class JournalWatch:
         self._retries_stale_at = time.monotonic() + IDLE_FACTOR * min(read_s, self._last_retries_read_s)
         self._last_retries_read_s = read_s
         return retries
+
+    def _read_dependents(self, servers: Sequence[str], failures: object, backlogs: Sequence[Backlog]) -> Sequence[str]:
+        """Return `servers_with_only_dependents`. That can read every failed task, so it waits for a change."""
+        summary = servers, failures, [backlog.cancelled for backlog in backlogs]
+        if summary != self._dependents[0]:
+            self._dependents = summary, counts.servers_with_only_dependents(self._table, servers)
+        return self._dependents[1]
 
     def _read_faults(self) -> tuple[dict[str, int], dict[str, float]]:
         """Return each server's number of failed tasks and the time of the latest, without application errors. The time

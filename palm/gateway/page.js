@@ -54,7 +54,12 @@ const ACTIONS = {
     notify(`Delivered to ${route}: ${results ? first : "no result"}${results > 1 ? ` and ${plural(results - 1, "more result")}` : ""}`);
   },
   async replayTask(id) {
-    await requestJson(`tasks/${encodeURIComponent(id)}/replay`, "POST");
+    const replay = button => requestJson(`tasks/${encodeURIComponent(id)}/replay?button=${button}`, "POST");
+    const {risks = []} = await replay("ask");
+    if (risks.length) {
+      if (!isConfirmed(`Replay task ${id} anyway? Note that ${risks.join("; ")}.`)) return;
+      await replay("confirmed");
+    }
     notify(`Task ${id} will run again.`);
     await findTasks();
   },

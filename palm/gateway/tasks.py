@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from contextlib import suppress
@@ -15,8 +16,8 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from palm.core.route import Route, parse_route
-from palm.errors import BadRequest, DependencyFailed, NoSuchTask, WaitTimeout
+from palm.core.route import Route, Stage, parse_route
+from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
 from palm.gateway.drain import Drain
@@ -32,6 +33,7 @@ from palm.messaging.json_results import as_json
 from palm.tasks import explanations, workers
 from palm.tasks.records import TaskInfo
 from palm.tasks.requests import check_id
+from palm.tasks.resuming import risks_of
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
@@ -40,6 +42,9 @@ MAX_INLINE_BYTES = 64 * 1024
 
 MAX_LISTED = 1_000
 MAX_PREVIEW_BYTES = 10_000
+
+REGISTRY_TIMEOUT_S = 3.0
+"""How long the dashboard's Replay button waits to learn whether a function is `at_most_once`."""
 
 _OUTCOME_WORDS = ("failed", "ended", "failure", "error", "cancelled", "finished", "always")
 """The values of `when` other than the default, and the words that a caller may write in their place."""
@@ -209,14 +214,42 @@ class TaskRoutes:
 
     async def _replay(self, request: web.Request) -> web.Response:
         info = await self._find(request)
-        routes = await self._client.use_tasks(lambda table: table.routes_of_replay(info.id))
+        if request.query.get("button") in ("ask", "confirmed"):
+            return await self._replay_for_button(request, info.id)
+        await self._queue_again(info.id, resumes=False)
+        return _accepted(request, {"id": info.id})
+
+    async def _replay_for_button(self, request: web.Request, id: str) -> web.Response:
+        """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them."""
+        require_scope(granted_scopes(request), Scope.OPERATE, "the dashboard's Replay button")  # risks name other tasks
+        risks = await self._risks_of_replay(id) if request.query["button"] == "ask" else []
+        if not risks:
+            await self._queue_again(id, resumes=True)
+        return web.json_response({"risks": risks})
+
+    async def _risks_of_replay(self, id: str) -> list[str]:
+        risks = await self._client.use_tasks(lambda table: risks_of(table, id))
+        if risks is None:  # the replay is refused, and says why
+            return []
+        if risks.has_unknown_fate or not (risks.is_at_most_once or await self._is_at_most_once(risks.stage)):
+            return risks.reasons
+        return [*risks.reasons, "it is at_most_once, so first check that its failed run had no effect"]
+
+    async def _is_at_most_once(self, stage: Stage) -> bool:
+        """Ask the registry, because the journal has that option only in errors of the function's own workers."""
+        with suppress(PalmError, TimeoutError):  # tasks need only the journal
+            instances = await asyncio.wait_for(self._client.instances(), REGISTRY_TIMEOUT_S)
+            return any(stage.function in one.once for one in instances if one.server == stage.server)
+        return False
+
+    async def _queue_again(self, id: str, *, resumes: bool) -> None:
+        routes = await self._client.use_tasks(lambda table: table.routes_of_replay(id))
         for route in sorted(routes):
             await self._access.require(route)
         try:
-            await self._client.use_tasks(lambda table: table.replay(info.id, routes))
+            await self._client.use_tasks(lambda table: table.replay(id, routes, resumes=resumes, may_repeat=True))
         except BadRequest as error:
             raise RequestRejected(HTTPStatus.CONFLICT, str(error)) from error
-        return _accepted(request, {"id": info.id})
 
     async def _delete(self, request: web.Request) -> web.Response:
         await self._client.task((await self._find(request)).id).delete()

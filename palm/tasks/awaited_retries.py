@@ -18,7 +18,7 @@ from palm.ports.journal import Statement
 from palm.tasks.counts import Backlog
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import TaskTry, decode_tries, error_summary, parse_queue
-from palm.tasks.states import IS_SNOOZED
+from palm.tasks.states import HAS_FAILED_TRY
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import TaskTransaction
 
@@ -139,7 +139,7 @@ def _started_tasks(tx: TaskTransaction, selection: str) -> str:
 
 def _tasks_by_function(tx: TaskTransaction, selections: Sequence[Statement]) -> dict[tuple[str, str], list[_Task]]:
     columns = ", ".join(_Task._fields)
-    awaits_retry = f"state || '' IN ('scheduled', 'ready') AND failed_tries > 0 AND NOT {IS_SNOOZED}"
+    awaits_retry = f"state || '' IN ('scheduled', 'ready') AND {HAS_FAILED_TRY}"
     statements = [
         (f"SELECT {columns} {_started_tasks(tx, selection)} AND {awaits_retry}", [*values, tx.namespace])
         for selection, values in selections

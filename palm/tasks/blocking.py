@@ -31,6 +31,13 @@ CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'r
 CAN_BE_REPLAYED = f"state IN ('failed', 'cancelled') AND COALESCE(replay_from, '') <> '{NOWHERE}'"
 
 _EDGES = "palm_task_dependencies"
+_HAS_FAILED = (
+    "COALESCE((SELECT state FROM palm_tasks AS parent WHERE parent.number = edge.parent), 'failed') "
+    "IN ('failed', 'cancelled')"
+)
+HAS_FAILED_PARENT = f"EXISTS (SELECT 1 FROM {_EDGES} AS edge WHERE edge.task = palm_tasks.number AND {_HAS_FAILED})"
+"""The SQL condition that a task would fail at once if it were replayed. A missing parent counts as failed."""
+
 _LOCKED = "SELECT number FROM palm_tasks WHERE needs_check = 2 AND number {numbers}"
 """The tasks that `advance` has locked. No other transaction ever sees the value 2."""
 
@@ -262,8 +269,8 @@ def replay(
             tx.now,
             where=CAN_BE_REPLAYED,
         )
-        dependents = failed_dependents(tx, numbers)
-        numbers = [number for number, route in dependents.items() if routes is None or route in routes]
+        failed = failed_dependents(tx, numbers)
+        numbers = [number for number, route in failed.items() if routes is None or route in routes]
     finish_with_late_results(tx, replayed)
     return first_column(
         tx.for_tasks("SELECT number FROM palm_tasks WHERE needs_check = 1 AND number {numbers}", replayed)
@@ -288,6 +295,38 @@ def failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> dict[int
     )
     rows = tx.for_tasks(sql, numbers, f'{{"error": "{DependencyFailed.__name__}"%', tx.now)
     return {number: parse_queue(queue).route for number, queue in rows}
+
+
+def with_failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
+    """Return these tasks, and all that have failed because of them, directly or not."""
+    tasks, found = set(numbers), set(numbers)
+    while found:
+        found = failed_dependents(tx, found).keys() - tasks
+        tasks |= found
+    return tasks
+
+
+def failed_parents(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int]]:
+    """Pair each of the tasks with each parent for which it has `HAS_FAILED_PARENT`."""
+    sql = f"SELECT task, parent FROM {_EDGES} AS edge WHERE {_HAS_FAILED} AND task {{numbers}}"
+    return [(task, parent) for task, parent in tx.for_tasks(sql, numbers)]
+
+
+def dependents(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int]]:
+    """Pair each task that needs one of these to be done first, whatever its own state, with that parent."""
+    rows = tx.for_tasks(f"SELECT task, parent FROM {_EDGES} WHERE parent {{numbers}}", numbers)
+    return [(task, parent) for task, parent in rows]
+
+
+def unrecorded_parents(tx: TaskTransaction) -> list[int]:
+    """List the parents of the unfinished tasks that `advance` has yet to see."""
+    listed = listed_ids(tx.dialect, "task.after_ids")
+    sql = (
+        "SELECT (SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value) "
+        f"FROM palm_tasks AS task, {listed} WHERE namespace = ? AND needs_check = 1 AND finished_at IS NULL "
+        "AND after_ids IS NOT NULL"
+    )
+    return first_column(tx.execute(sql, [tx.namespace]))
 
 
 def past_deadline(tx: TaskTransaction, server: str) -> Queries[list[int]]:

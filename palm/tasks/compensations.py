@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Collection, NamedTuple
 
-from palm.tasks import blocking
+from palm.tasks import blocking, conditions
 from palm.tasks.states import is_deleted
 from palm.tasks.transaction import TaskTransaction
 
@@ -39,10 +39,44 @@ def compensations_of(
 ) -> list[Compensation]:
     """List the compensations of these failed tasks, and of the dependents that their replay would revive."""
     tx.plan_afresh()
-    replayed = set(numbers)
-    found = replayed
-    while found and with_dependents:
-        found = blocking.failed_dependents(tx, found).keys() - replayed
-        replayed |= found
+    replayed = blocking.with_failed_dependents(tx, numbers) if with_dependents else numbers
     rows = tx.for_tasks(_FOLLOWERS, replayed)
     return [Compensation(failed_id, id) for failed_id, id in rows if not is_deleted(id)]
+
+
+def compensated_steps(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, str]:
+    """Return the id of a compensation for each of these failed tasks that has one.
+
+    A compensation is a task with `when="failed"` that has run or may still run. It also counts for the tasks that its
+    parents needed, because a refund after a shipment that never started undoes the charge before it too.
+    """
+    steps, found, edges = set(numbers), set(numbers), []
+    while found:
+        level = blocking.dependents(tx, found)
+        edges += level
+        found = {dependent for dependent, _ in level} - steps
+        steps |= found
+    compensated = compensated_directly(tx, steps)
+    for parent, id, when in conditions.unrecorded_parents(tx):
+        if when == "failed" and parent in steps:
+            compensated.setdefault(parent, id)
+    for dependent, parent in sorted(edges, reverse=True):  # a dependent is newer than its parents
+        if dependent in compensated:
+            compensated.setdefault(parent, compensated[dependent])
+    return compensated
+
+
+def compensated_directly(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, str]:
+    """Like `compensated_steps`, but only for the compensations that are recorded as these tasks' own children."""
+    # A join of the two tables can take quadratic time if a task has many parents or children.
+    children = tx.for_tasks("SELECT task, parent FROM palm_task_parents WHERE parent {numbers}", numbers)
+    if not children:
+        return {}
+    followers = {(task, parent) for task, parent in children}.difference(blocking.dependents(tx, numbers))
+    rows = tx.for_tasks(
+        "SELECT number, id FROM palm_tasks WHERE (state <> 'cancelled' OR started_at IS NOT NULL) "
+        f"AND NOT {conditions.RUNS_AFTER_ANY_END} AND number {{numbers}}",
+        {task for task, _ in followers},
+    )
+    ids = {number: id for number, id in rows if not is_deleted(id)}
+    return {parent: ids[task] for task, parent in sorted(followers, reverse=True) if task in ids}

@@ -8,17 +8,27 @@ A parent has *ended* once it has finished and its function has returned, which i
 timeout. An undecided task *awaits* one parent, the newest that has not ended, and marks it with `is_watched`. Whoever
 finishes that parent, or clears its `holder`, then calls `decide` again. Earlier releases do not, so dispatchers also go
 through all undecided tasks.
+
+`run_when` is cleared by the decision. So that a replay can still tell a clean-up from a compensation, a task with
+`when="ended"` has one more row in `palm_task_parents`, whose parent is its own row number negated. That matches no
+task, so every release ignores it. Releases up to 0.15.0 do not add the row.
 """
 
 from __future__ import annotations
 
 from typing import Collection
 
+from palm.ports.journal import Row
 from palm.tasks.queries import Queries, query
 from palm.tasks.states import FINAL_STATES
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, listed_ids
 
 IS_UNDECIDED = "run_when IS NOT NULL AND finished_at IS NULL"
+
+RUNS_AFTER_ANY_END = (
+    "((SELECT task FROM palm_task_parents WHERE task = palm_tasks.number AND parent = -palm_tasks.number) IS NOT NULL)"
+)
+"""The SQL condition that a task is known to have been enqueued with `when="ended"`."""
 
 _PARENT_NUMBER = (
     "(SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value "
@@ -90,7 +100,8 @@ def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
     )
     tx.for_tasks(
         f"INSERT INTO palm_task_parents (task, parent) SELECT task, COALESCE(parent, 0) FROM ({parents}) AS found "
-        "WHERE TRUE ON CONFLICT DO NOTHING",
+        "UNION ALL SELECT number, -number FROM palm_tasks WHERE run_when || '' = 'ended' AND when_ids IS NOT NULL "
+        "AND number {numbers} ON CONFLICT DO NOTHING",
         numbers,
     )
     lacks_parent = "EXISTS (SELECT 1 FROM palm_task_parents WHERE task = palm_tasks.number AND parent = 0)"
@@ -99,6 +110,16 @@ def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
         "WHERE when_ids IS NOT NULL AND number {numbers}",
         numbers,
     )
+
+
+def unrecorded_parents(tx: TaskTransaction) -> list[Row]:
+    """List the parents that `record_parents` has yet to see: each one's row number, and its child's id and `when`."""
+    listed = listed_ids(tx.dialect, "task.when_ids")
+    sql = (
+        f"SELECT {_PARENT_NUMBER}, task.id, run_when FROM palm_tasks AS task, {listed} "
+        f"WHERE namespace = ? AND {IS_UNDECIDED} AND when_ids IS NOT NULL"
+    )
+    return tx.execute(sql, [tx.namespace])
 
 
 def keep_if_running(tx: TaskTransaction, numbers: Collection[int]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, Sequence
 
 from palm.errors import JournalError
 from palm.ports.journal import Row, Transaction, journal_timeout
@@ -164,6 +164,22 @@ def faults(table: TaskTable) -> list[Row]:
     )
     [rows] = table.journal.read([(sql, [time.time(), table.namespace])])
     return list(rows)
+
+
+def servers_with_only_dependents(table: TaskTable, servers: Sequence[str]) -> list[str]:
+    """List those of the servers whose `faults` would all fail again at once, because their parents are still failed."""
+    if not servers:
+        return []
+    sql = (
+        "SELECT number FROM palm_tasks WHERE namespace = ? AND server = ? AND state = 'failed' "
+        f"AND {IS_NOT_APPLICATION_ERROR} AND NOT {IS_PAST_KEEP} AND NOT {blocking.HAS_FAILED_PARENT} LIMIT 1"
+    )
+    with table.journal.transaction(read_only=True) as raw:
+        tx = TaskTransaction(raw, table.journal.dialect, table.namespace)
+        tx.prefer_indexes()
+        tx.plan_afresh()
+        found = raw.execute_batch([(sql, [table.namespace, server, tx.now]) for server in servers])
+    return [server for server, others in zip(servers, found, strict=True) if not others]
 
 
 def error_groups(table: TaskTable, server: str | None = None, function: str = "") -> list[ErrorGroup]:

@@ -292,6 +292,12 @@ class DjangoTasks:
             return outcome._replace(retry=outcome.retry._replace(tries=outcome.claim.failed_tries))
         return outcome
 
+    def mark_if_at_most_once(self, outcome: Outcome) -> None:
+        """Record the option in a task's error, as `outcome_of_failure` does for a server's function."""
+        error = outcome.error if isinstance(outcome, Failed) else None
+        if isinstance(error, HandlerFailed) and self.is_at_most_once(outcome.claim):
+            error._is_at_most_once = True
+
     def is_at_most_once(self, claim: Claim) -> bool:
         options = self.children.options_of(_name_of(claim))
         return options is not None and options.at_most_once

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from palm.core.route import Branching, Stage
+from palm.core.route import Branching, Route, Stage
 from palm.errors import DeadlineExpired, DependencyFailed, HandlerFailed, JobCancelled
 from palm.ports.journal import Row
 from palm.tasks.records import decode_error, parse_queue
@@ -38,6 +38,18 @@ def failed_stage_of(row: Row) -> FailedStage | MissingInput:
     """Convert the `STAGE_COLUMNS` of a failed task."""
     queue, stored_error, payload, position, stage_input, is_split = row
     route, error = parse_queue(queue).route, decode_error(stored_error)
+    if missing := missing_input(route, error, position, is_split=is_split, is_stored=stage_input is not None):
+        return missing
+    if not position:
+        return FailedStage(0, route[0], [bytes(payload)])
+    payloads = msgspec.msgpack.decode(stage_input) if is_split else [bytes(stage_input)]
+    return FailedStage(position, route[position], payloads)
+
+
+def missing_input(
+    route: Route, error: Exception, position: int, *, is_split: int, is_stored: bool
+) -> MissingInput | None:
+    """Say why the journal lacks the failed stage's input, if it does. The task's last claim began at `position`."""
     stage = route[position]
     is_split = is_split and position > 0  # a replay does not reset the column
     suspects = route[position:] if is_split or isinstance(route, Branching) else (stage,)
@@ -47,8 +59,6 @@ def failed_stage_of(row: Row) -> FailedStage | MissingInput:
         suspects = tuple(suspect for suspect in suspects if suspect == raiser)
     if len(suspects) > 1:
         return MissingInput(f"the stages from {stage} on were sent together, and any of them may have failed")
-    if not position:
-        return FailedStage(0, stage, [bytes(payload)])
-    if stage_input is None:
+    if position and not is_stored:
         return MissingInput(f"a worker of PALM 0.12.0 or earlier has erased the input of {stage}")
-    return FailedStage(position, stage, msgspec.msgpack.decode(stage_input) if is_split else [bytes(stage_input)])
+    return None

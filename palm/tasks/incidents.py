@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from palm.core.text.printable import one_line
-from palm.errors import HandlerFailed, PalmError
-from palm.tasks.records import IS_NOT_APPLICATION_ERROR, error_summary
+from palm.errors import ApplicationError, HandlerFailed, PalmError
+from palm.tasks.records import IS_NOT_APPLICATION_ERROR, TaskTry, error_summary
 
 
 class Incident(NamedTuple):
@@ -30,6 +30,15 @@ class Incident(NamedTuple):
         if self.since is None:
             return where, []
         return f"{where} AND COALESCE(finished_at, enqueued_at) >= ?", [self.since]
+
+    def matches_try(self, id: str, failed: TaskTry) -> bool:
+        """Whether a failed try of the task `id` passes all filters."""
+        assert failed.error is not None, "the history has only the tries that failed"
+        if self.since is not None and failed.at < self.since:
+            return False
+        if isinstance(failed.error, ApplicationError) and not self.with_application_errors:
+            return False
+        return not self.error_text or self.matches_error(id, failed.error)
 
     def matches_error(self, id: str, error: PalmError) -> bool:
         """Whether the error of the task `id` contains `error_text`."""

@@ -240,7 +240,8 @@ def _error_from(fields: dict[str, Any]) -> PalmError:
 
 
 def _shown_fields(error: PalmError) -> dict[str, Any]:
-    return {name: value for name, value in _error_fields(error).items() if name != "_classes"}
+    hidden = "_classes", "_is_at_most_once"
+    return {name: value for name, value in _error_fields(error).items() if name not in hidden}
 
 
 def _error_fields(error: PalmError) -> dict[str, Any]:

@@ -57,3 +57,6 @@ def state_named(stored: str) -> StoredState:
 
 IS_SNOOZED = "COALESCE(not_before = due_at AND started_at IS NOT NULL, FALSE)"
 """The SQL condition that a waiting task has snoozed. No other task has a `not_before` once it has started."""
+
+HAS_FAILED_TRY = f"failed_tries > 0 AND NOT {IS_SNOOZED}"
+"""The SQL condition that a waiting task awaits a retry after an error."""

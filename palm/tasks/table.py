@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
 from typing import Any, Collection, Iterator, NamedTuple, Sequence
 
@@ -36,9 +36,10 @@ from palm.tasks.records import (
     parse_queue,
     route_pattern,
 )
+from palm.tasks.replay_risks import FAILED_TASK_COLUMNS, FailedTask, unreplayable_error
 from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
-from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, state_named
+from palm.tasks.states import IS_FINISHED, IS_NOT_NEEDED, IS_PAST_KEEP, STATES, state_named
 from palm.tasks.stored_tasks import INFO_COLUMNS, StoredRequest, StoredTask, info_of
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 from palm.wire.metadata import decode_metadata
@@ -62,6 +63,13 @@ class _CancelRow(NamedTuple):
     dispatcher: str
     started_at: float | None
     is_watched: int
+
+
+class Deletion(NamedTuple):
+    """How many failed tasks were deleted, and how many were kept for the unfinished tasks that follow them."""
+
+    deleted: int
+    kept: int
 
 
 class TaskTable:
@@ -144,7 +152,7 @@ class TaskTable:
             raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
         numbers = self._numbers(states, server, function)[::-1]
-        return sum(self._cancel(batch, states) for batch in _batches(numbers))
+        return sum(self._cancel(batch, states) for batch in batches(numbers))
 
     def _cancel(self, numbers: Collection[int], states: Collection[str] = STATES) -> int:
         with self.transaction() as tx:
@@ -167,9 +175,12 @@ class TaskTable:
         self.settle([task.number for task in tasks if task.is_watched])
         return len(tasks)
 
-    def replay(self, id: str, routes: Collection[Route] | None = None, *, resumes: bool = False) -> None:
+    def replay(
+        self, id: str, routes: Collection[Route] | None = None, *, resumes: bool = False, may_repeat: bool = False
+    ) -> None:
         """Queue a failed task again, along with the tasks that failed because of it. If `routes` is given, those with
-        another route stay failed. With `resumes`, it starts at the failed stage.
+        another route stay failed. With `resumes`, it starts at the failed stage. If that stage's input is missing,
+        `may_repeat` lets it start at the last stage whose input is stored.
 
         Raises BadRequest if the task has not failed, or cannot be replayed.
         """
@@ -178,34 +189,30 @@ class TaskTable:
             if (public := state_named(state).public) != "failed":
                 raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
             if replay_from == NOWHERE:
-                raise BadRequest(
-                    f"task {id!r} cannot be replayed, because an at_most_once stage would run again, and its route "
-                    "cannot be resumed after that stage: enqueue the remaining work as a new task"
-                )
-            if resumes:
+                raise unreplayable_error(id)
+            if resumes and not may_repeat:
                 self._require_stage_input(tx, id)
             replayed = blocking.replay(tx, [number], routes, resumes=resumes)
         self.settle(replayed)
 
     def _require_stage_input(self, tx: TaskTransaction, id: str) -> None:
-        sql, values = self._query_by_id(id, STAGE_COLUMNS)
+        sql, values = self._query_by_id(id, FAILED_TASK_COLUMNS)
         lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
         for row in tx.execute(f"{sql} AND error IS NOT NULL {lock}", values):
-            if isinstance(found := failed_stage_of(row), MissingInput):
-                raise BadRequest(
-                    f"task {id!r} cannot resume, because the input of its failed stage is missing: {found.reason}. "
-                    "A replay without --resume repeats the earlier stages"
-                )
+            if refusal := FailedTask._make(row).refusal_to_resume():
+                raise refusal
 
-    def failed_ids(self, server: str | None = None, function: str = "", incident: Incident | None = None) -> list[str]:
-        """List the failed tasks that match, except cancelled ones, oldest first."""
-        return [id for _, id in self._rows("id", self._numbers(["failed"], server, function, incident))]
+    def failed_numbers(
+        self, server: str | None = None, function: str = "", incident: Incident | None = None
+    ) -> list[int]:
+        """List the row numbers of the failed tasks that match, except cancelled ones, oldest first."""
+        return self._numbers(["failed"], server, function, incident)
 
     def count_failed_dependents(self, server: str | None, function: str, incident: Incident) -> int:
         """Count the tasks that have failed because of a parent that matches, and do not match themselves."""
         numbers = self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)
         dependents: set[int] = set()
-        for batch in _batches(numbers):
+        for batch in batches(numbers):
             with self.transaction() as tx:
                 dependents.update(blocking.failed_dependents(tx, batch))
         return len(dependents.difference(numbers))
@@ -232,7 +239,7 @@ class TaskTable:
     ) -> list[Compensation]:
         """Like `compensations`, for the tasks that `replay_failed` would queue."""
         found: list[Compensation] = []
-        for batch in _batches(self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)):
+        for batch in batches(self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)):
             with self.transaction() as tx:
                 found += compensations_of(tx, batch, with_dependents=incident is None)
         return list(dict.fromkeys(found))  # a dependent can be reached from several batches
@@ -242,7 +249,7 @@ class TaskTable:
         many there were. With an `incident`, their dependents stay failed unless they match too.
         """
         numbers = self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)
-        for batch in _batches(numbers):
+        for batch in batches(numbers):
             with self.transaction() as tx:
                 replayed = blocking.replay(tx, batch, None if incident is None else ())
             self.settle(replayed)
@@ -256,18 +263,29 @@ class TaskTable:
             tx.notify(server, CANCELLED)
         self.settle(watched)
 
-    def delete_failed(self, server: str | None = None, function: str = "", incident: Incident | None = None) -> int:
-        """Delete the failed tasks that match, except cancelled ones, and return how many there were."""
+    def delete_failed(
+        self, server: str | None = None, function: str = "", incident: Incident | None = None
+    ) -> Deletion:
+        """Delete the failed tasks that match, except cancelled ones.
+
+        A task that an unfinished one lists in `after` is kept. Its id would be free, so a saga would add it again.
+        """
         # The update locks the rows, and leaves out those that have been replayed in the meantime.
         lock = "UPDATE palm_tasks SET needs_check = needs_check WHERE state || '' = 'failed' AND number {numbers}"
-        count = 0
-        for batch in _batches(self._numbers(["failed"], server, function, incident)):
+        unneeded = f"SELECT number FROM palm_tasks WHERE {IS_NOT_NEEDED} AND number {{numbers}}"
+        numbers = self.failed_numbers(server, function, incident)
+        with self.reading() as tx:  # as after enqueueing in the user's transaction
+            unrecorded = {*blocking.unrecorded_parents(tx), *first_column(conditions.unrecorded_parents(tx))}
+        deleted = kept = 0
+        for batch in batches(numbers):
             with self.transaction() as tx:
                 failed = first_column(tx.for_tasks(f"{lock} RETURNING number", batch))
-                watched = _delete(tx, failed) if failed else []
+                to_delete = first_column(tx.for_tasks(unneeded, set(failed) - unrecorded))
+                watched = _delete(tx, to_delete) if to_delete else []
             self.settle(watched)
-            count += len(failed)
-        return count
+            deleted += len(to_delete)
+            kept += len(failed) - len(to_delete)
+        return Deletion(deleted, kept)
 
     def pause(self, target: str = "") -> None:
         """Stop starting the tasks whose route includes `target`: a server, a `server.function`, or "" for all tasks."""
@@ -334,7 +352,7 @@ class TaskTable:
         """Like `latest`, but without cancelled tasks, which `replay_failed` and `delete_failed` leave alone."""
         states = [stored for stored in _stored_states(state) if stored != "cancelled"]
         numbers = list(islice(self._newest_numbers(states, server, function, incident), limit))
-        return [info_of(row[1:]) for row in self._rows(INFO_COLUMNS, numbers)]
+        return [info_of(row[1:]) for row in self.rows(INFO_COLUMNS, numbers)]
 
     def _numbers(
         self,
@@ -357,13 +375,13 @@ class TaskTable:
             numbers = sorted(first_column(tx.execute(sql, [*values, *times])), reverse=True)
         if not incident.error_text:
             return iter(numbers)
-        rows = self._rows("id, error", numbers)
+        rows = self.rows("id, error", numbers)
         return (number for number, id, error in rows if error and incident.matches_error(id, decode_error(error)))
 
-    def _rows(self, columns: str, numbers: Sequence[int]) -> Iterator[Row]:
+    def rows(self, columns: str, numbers: Sequence[int]) -> Iterator[Row]:
         """Yield the number and the columns of each of the tasks that still exists, in the given order."""
         sql = f"SELECT number, {columns} FROM palm_tasks WHERE number {{numbers}}"
-        for batch in _batches(numbers):
+        for batch in batches(numbers):
             with confirmed_reads(), self.journal.transaction(read_only=True) as raw:
                 tx = TaskTransaction(raw, self.journal.dialect, self.namespace)
                 rows = {row[0]: row for row in tx.for_tasks(sql, batch)}
@@ -387,6 +405,15 @@ class TaskTable:
 
     def transaction(self) -> AbstractContextManager[TaskTransaction]:
         return task_transaction(self.journal, self.namespace)
+
+    @contextmanager
+    def reading(self) -> Iterator[TaskTransaction]:
+        """Open a read-only transaction, which holds up no worker."""
+        with confirmed_reads(), self.journal.transaction(read_only=True) as raw:
+            tx = TaskTransaction(raw, self.journal.dialect, self.namespace)
+            tx.prefer_indexes()
+            tx.plan_afresh()
+            yield tx
 
     def settle(self, numbers: Collection[int]) -> None:
         """Unblock or fail the tasks that wait for these, and so on. Dispatchers finish whatever is left."""
@@ -442,7 +469,7 @@ def _servers_where(tx: Transaction, where: str, *values: str) -> list[str]:
     return [server for (server,) in rows if server is not None]
 
 
-def _batches(numbers: Sequence[int]) -> list[Sequence[int]]:
+def batches(numbers: Sequence[int]) -> list[Sequence[int]]:
     return [numbers[start : start + MAX_SWEEP_TASKS] for start in range(0, len(numbers), MAX_SWEEP_TASKS)]
 
 

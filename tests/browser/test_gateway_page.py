@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from playwright.sync_api import Browser, Page, Route, expect
+from playwright.sync_api import Browser, Dialog, Page, Route, expect
 
 from palm import Client, Files
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
@@ -35,6 +35,7 @@ from tests.gateway.nginx import free_port, nginx, plain_server
 from tests.support import behind_stream
 from tests.support.cluster import Cluster, cluster
 from tests.support.examples import sampled
+from tests.tasks import booking
 
 EVIL = "<img src=x onerror='window.pwned=1'>"
 MARKUP = f"{EVIL}/#?"
@@ -385,6 +386,59 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         tab.get_by_role("button", name="Find tasks").click()
         expect(found.locator("details p")).to_have_count(2)
         assert stranded.info().is_cancelled and tab.evaluate("window.pwned") is None
+
+
+def test_replay_button_resumes_a_pipeline_and_asks_before_it_takes_a_risk(browser: Browser, tmp_path: Path) -> None:
+    """It has a tab of its own, because the shared one accepts every dialog."""
+    journal, questions = f"sqlite:///{tmp_path}/journal.db", []
+
+    def click(id: str, *, confirms: bool) -> None:
+        def answer(dialog: Dialog) -> None:
+            questions.append(dialog.message)
+            dialog.accept() if confirms else dialog.dismiss()
+
+        tab.goto(f"{url}/#task/{id}")
+        expect(tab.locator("#task h2")).to_have_text(f"Task {id}", timeout=20_000)
+        tab.once("dialog", answer)
+        tab.locator("#task").get_by_role("button", name="Replay").click()
+        expect(tab.locator("#task button:disabled")).to_have_count(0, timeout=20_000)  # until the action has ended
+
+    def calls(id: str) -> list[str]:
+        client.task(id).results(timeout=60)
+        return sorted((tmp_path / id / "log").read_text().split())
+
+    routes = {
+        "plain": ["desk.book", "desk.confirm"],
+        "split": ["desk.book_two", "desk.confirm"],
+        "joint": ["desk.book_two", "desk.forward", "desk.confirm"],
+        "once": ["desk.book", "desk.confirm_once"],
+        "refunded": ["desk.book", "desk.confirm"],
+    }
+    risks = {"split": "all its inputs", "joint": "repeat a stage", "once": "at_most_once", "refunded": repr(MARKUP)}
+    with cluster() as made, Client(made.endpoint, journal=journal) as client, browser.new_page() as tab:
+        made.serve("--journal", journal, script=booking.__file__)
+        for id, route in routes.items():
+            (tmp_path / id).mkdir()
+            with pytest.raises(HandlerFailed):
+                client.enqueue(route, bytes(tmp_path / id), id=id).result(timeout=60)
+            (tmp_path / id / "log").unlink()
+            (tmp_path / id / "fixed").touch()
+        client.enqueue("desk.forward", id=MARKUP, after="refunded", when="failed").result(timeout=60)
+        client.enqueue("desk.confirm_once", id="cancelled", delay=3600).cancel()  # only the registry knows its option
+        url = gateway(made, "--journal", journal).url
+        tab.goto(f"{url}/#task/plain")
+        tab.locator("#task").get_by_role("button", name="Replay").click()
+        expect(tab.locator("#notice")).to_contain_text("will run again", timeout=20_000)
+        assert calls("plain") == ["confirm7"]
+        for id, risk in (risks | {"cancelled": "at_most_once"}).items():
+            click(id, confirms=False)
+            assert risk in questions.pop() and client.task(id).state == "failed"
+        for id in risks:
+            click(id, confirms=True)
+            expect(tab.locator("#notice")).to_contain_text(f"Task {id} will run again", timeout=20_000)
+        assert calls("once") == calls("refunded") == ["confirm7"]
+        assert calls("split") == calls("joint") == ["confirm7", "confirm8"]
+        assert client.task("cancelled").state == "failed" and tab.evaluate("window.pwned") is None
 
 
 @pytest.mark.sample("read")

@@ -29,3 +29,7 @@ class Desk(palm.RegisteredServer):
         if not (log("confirm", payload) / "fixed").exists():
             raise ValueError("cannot confirm")
         return b"confirmed"
+
+    @palm.function(at_most_once=True)
+    def confirm_once(self, payload):
+        return self.confirm(payload)

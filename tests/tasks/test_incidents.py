@@ -114,6 +114,10 @@ def test_advised_command_replays_only_what_its_alert_counts(table: TaskTable, se
     assert "leave out 1 that failed because of these" in capsys.readouterr().err
     follow_advice("2 failed tasks of shop")
     assert ids(own, "waiting") == {"counted", "after counted"} and own.info("after counted").is_blocked
+    assert "1 left out that would fail again at once" in capsys.readouterr().err
+    view = asyncio.run(JournalWatch(copy(own)).view())
+    [advice] = [one.advice for one in alerts(observation, totals, [], 0, view) if one.title == "1 failed task of shop"]
+    assert "replay" not in advice and "would fail again" in advice
 
 
 def test_unclear_commands_change_nothing_and_abbreviations_keep_their_meaning(table: TaskTable) -> None:

@@ -434,6 +434,7 @@ class Dispatcher:
         for outcome in (*_take_all(self._local.outcomes), *_take_all(self._remote.outcomes)):
             if self._django:
                 outcome = self._django.without_waits(outcome)
+                self._django.mark_if_at_most_once(outcome)
             if type(outcome) is Failed:
                 self._stop_listening_if_refused(outcome.error)
             self._held.add_outcome(outcome)

@@ -7,7 +7,7 @@ from typing import NamedTuple, Sequence
 
 from palm.core.message import Failure, Payload, Status, StoredRetry
 from palm.core.route import Route
-from palm.errors import SNOOZED, ApplicationError, FateUnknown, PalmError, with_definite
+from palm.errors import SNOOZED, ApplicationError, FateUnknown, HandlerFailed, PalmError, with_definite
 from palm.messaging.message_errors import error_of, evidence_of
 from palm.tasks.blocking import expired_error
 from palm.tasks.dispatch.progress import DIGEST_BYTES, FENCE
@@ -164,6 +164,8 @@ def outcome_of_failure(claim: Claim, status: int, payload: Payload, route: Route
     error.args = (str(error).replace("message 0 to ", f"task {claim.id!r} for ", 1),)
     if claim.lane.stage or claim.crashes:
         with_definite(error, False)
+    if isinstance(error, HandlerFailed):
+        error._is_at_most_once = is_once
     return Failed(claim, error, payload.retry if isinstance(payload, Failure) else None)
 
 

@@ -1,0 +1,94 @@
+"""Tells from a failed task's row whether its replay could repeat an effect. `compensations` looks at its successors."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from palm.core.route import Stage
+from palm.errors import ApplicationError, BadRequest, FateUnknown, HandlerFailed
+from palm.tasks.failed_stage import missing_input
+from palm.tasks.records import NOWHERE, decode_error, parse_queue
+
+FAILED_TASK_COLUMNS = (
+    "number, id, queue, error, resume_stage, resume_payload IS NOT NULL, is_split, replay_from, started_at IS NOT NULL"
+)
+"""The columns of a `FailedTask`. They leave out the payloads, so that thousands of tasks can be read at once."""
+
+
+class FailedTask(NamedTuple):
+    """A failed or cancelled task. `position` is the index of the stage at which it would resume."""
+
+    number: int
+    id: str
+    queue: str
+    error: str
+    position: int
+    has_stage_input: bool
+    is_split: int
+    replay_from: str | None
+    has_started: bool
+
+    @property
+    def stage(self) -> Stage:
+        return parse_queue(self.queue).route[self.position]
+
+    @property
+    def is_at_most_once(self) -> bool:
+        """Whether the error shows that the stage is at-most-once. Workers up to 0.15.0 stored that only for crashes."""
+        error = decode_error(self.error)
+        return isinstance(error, FateUnknown) or (isinstance(error, HandlerFailed) and bool(error._is_at_most_once))
+
+    def refusal_to_resume(self) -> BadRequest | None:
+        """Return the error for a task that cannot start at its failed stage."""
+        if self.replay_from == NOWHERE:
+            return unreplayable_error(self.id)
+        if reason := self._why_input_is_missing():
+            return BadRequest(
+                f"task {self.id!r} cannot resume, because the input of its failed stage is missing: {reason}. "
+                "A replay without --resume repeats the earlier stages"
+            )
+        return None
+
+    def risk_of_repeat(self) -> str:
+        """Say why resuming the task may repeat a stage that has succeeded, or return ""."""
+        if self.replay_from == NOWHERE:
+            return "it cannot be replayed, because an at_most_once stage would run again"
+        if reason := self._why_input_is_missing():
+            return f"it may repeat a stage that has succeeded, because {reason}"
+        if self.is_split and self.position:
+            return f"{self.stage} would run again for all its inputs, some of which may have succeeded"
+        return ""
+
+    def risk_of_unknown_fate(self) -> str:
+        """Say why an at-most-once stage may have succeeded although the task has failed, or return ""."""
+        error = decode_error(self.error)
+        if isinstance(error, FateUnknown):
+            return "it is at_most_once, and may have succeeded before its process stopped"
+        if not isinstance(error, HandlerFailed) or not _may_hide_success(error):
+            return ""
+        if error._is_at_most_once:
+            return f"it is at_most_once, and may have succeeded despite its {error.kind}"
+        if error._is_at_most_once is None and error.kind == "TimeoutError" and not error.definite:
+            return "it may have succeeded after its timeout, and its worker was too old to say if it is at_most_once"
+        return ""
+
+    def _why_input_is_missing(self) -> str:
+        route = parse_queue(self.queue).route
+        is_untouched = not self.has_started and not self.position
+        if len(route) == 1 or is_untouched:
+            return ""
+        error = decode_error(self.error)
+        missing = missing_input(route, error, self.position, is_split=self.is_split, is_stored=self.has_stage_input)
+        return "" if missing is None else missing.reason
+
+
+def unreplayable_error(id: str) -> BadRequest:
+    return BadRequest(
+        f"task {id!r} cannot be replayed, because an at_most_once stage would run again, and its route "
+        "cannot be resumed after that stage: enqueue the remaining work as a new task"
+    )
+
+
+def _may_hide_success(error: HandlerFailed) -> bool:
+    """Whether the function has started, and the error is PALM's own, such as a timeout, and not the function's."""
+    return not (error.remote_traceback or isinstance(error, ApplicationError) or error.kind == "BadPayload")
