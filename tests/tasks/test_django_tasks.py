@@ -19,9 +19,11 @@ from palm.tasks import explanations
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.requests import NewTask, request_for
+from palm.tasks.resuming import replay_safely
 from palm.testing import Simulation
 from tests.gateway.test_metrics_under_faults import scrape_repeatedly, total
 from tests.support.examples import seeds
+from tests.tasks.steps import on_table
 
 STARTS: list[tuple[float, str, str]] = []
 """The time, name and id of each start."""
@@ -36,6 +38,7 @@ OPTIONS = {
     "shop.late": replace(SHARED, retries=6),
     "shop.flaky": replace(SHARED, retries=2),
     "shop.hung": Options(process=True, timeout_ns=500_000_000),
+    "shop.hung_once": Options(process=True, timeout_ns=500_000_000, at_most_once=True),
 }
 
 
@@ -69,7 +72,7 @@ def worker() -> palm.RegisteredServer:
             context_of(self).mark(FUNCTION_MARK)
             name = json.loads(payload)["task"]
             STARTS.append((time.time(), name, self.message.id))
-            time.sleep(5 if name == "shop.hung" else 0.01)
+            time.sleep(5 if name in ("shop.hung", "shop.hung_once") else 0.01)
             if name == "shop.flaky":
                 raise ConnectionError
             if name == "shop.once":
@@ -181,6 +184,15 @@ def test_at_most_once_task_fails_after_one_crash_and_the_project_is_told() -> No
             client.task(id).result()
         sim.run(1)
         assert len(STARTS) == 1 and set(KILLED) == {id}
+
+
+def test_safe_replay_leaves_out_a_timeout_only_if_the_task_is_at_most_once() -> None:
+    with Simulation(seed=1) as sim:
+        sim.serve(worker, name="django", functions=["run"])
+        _, once = enqueue(client := sim.client(), ["shop.hung", "shop.hung_once"])
+        sim.run(10)
+        outcome = on_table(client, lambda table: replay_safely(table, table.failed_numbers(), with_dependents=False))
+        assert (outcome.replayed, list(outcome.unsafe)) == (1, [once])
 
 
 def test_waiting_for_a_deploy_uses_up_no_retry() -> None:

@@ -16,7 +16,7 @@ __all__ = ["released"]  # a fixture
 
 BOOKING = str(Path(__file__).with_name("booking.py"))
 ROUTE = ["desk.book", "desk.forward", "desk.confirm"]
-RELEASE_0_3, RELEASE_0_12 = "334e9b3d", "95bdca75"
+RELEASE_0_3, RELEASE_0_12, RELEASE_0_15 = "334e9b3d", "95bdca75", "7a91420c"
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
@@ -91,3 +91,21 @@ def test_earlier_worker_runs_a_resumed_task_but_keeps_no_input(client, real, rel
     assert main(["tasks", "replay", "--resume", "erased", "kept"]) == 1
     assert "'erased' cannot resume" in capsys.readouterr().err
     assert calls_of_replay(client, tmp_path / "kept") == ["confirm7"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", [RELEASE_0_3, RELEASE_0_12, RELEASE_0_15])
+def test_earlier_worker_runs_tasks_after_run_now_and_a_safe_replay(client, real, release, released, tmp_path, capsys):
+    real.start("run", BOOKING, script=released).wait_for("serves at")
+    fail_and_fix(client, tmp_path / "single", "desk.confirm")
+    fail_and_fix(client, tmp_path / "pipeline")
+    if release != RELEASE_0_3:  # it has no `when`
+        client.enqueue("desk.forward", b"clean up", after="single", when="ended").result(timeout=60)
+    delayed = client.enqueue("desk.forward", b"late", delay=3600)
+    assert main(["tasks", "run-now", delayed.id]) == 0 and delayed.result(timeout=60) == b"late"
+    assert main(["tasks", "replay", "--all", "--safe", "--json"]) == 0
+    assert calls_of_replay(client, tmp_path / "single") == ["confirm"]
+    if release == RELEASE_0_15:
+        assert calls_of_replay(client, tmp_path / "pipeline") == ["confirm7"]
+    else:
+        assert list(json.loads(capsys.readouterr().out)["unsafe"]) == ["pipeline"]

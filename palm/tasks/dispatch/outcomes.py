@@ -164,8 +164,8 @@ def outcome_of_failure(claim: Claim, status: int, payload: Payload, route: Route
     error.args = (str(error).replace("message 0 to ", f"task {claim.id!r} for ", 1),)
     if claim.lane.stage or claim.crashes:
         with_definite(error, False)
-    if isinstance(error, HandlerFailed):
-        error._is_at_most_once = is_once
+    if isinstance(error, HandlerFailed) and (is_once or error.kind == "TimeoutError"):
+        error._is_at_most_once = is_once  # False tells a timeout from one that an earlier release has stored
     return Failed(claim, error, payload.retry if isinstance(payload, Failure) else None)
 
 
