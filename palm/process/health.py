@@ -24,6 +24,11 @@ NAME_CHARACTERS = 32
 ID_CHARACTERS = 8
 """How many characters of the instance's id are included in the file name of the health probe socket."""
 
+SOCKET_CHECK_INTERVAL_S = 0.5
+"""How often an instance checks that its socket still exists. A probe fails until then, so this is far shorter than the
+interval between probes.
+"""
+
 
 class Health(NamedTuple):
     """The result of probing one instance, with a human-readable description."""
@@ -55,7 +60,8 @@ def _folder() -> str:
 
 class ProbeServer:
     """Answers health probes for one server instance on a Unix socket. If the socket cannot be created, the instance
-    still serves, but `palm health` cannot find it.
+    still serves, but `palm health` cannot find it. A socket that has been deleted, as by a cleaner of temporary files,
+    is created again.
     """
 
     def __init__(self, server: str, peer: str, get_state: Callable[[], ProbeState]) -> None:
@@ -63,6 +69,9 @@ class ProbeServer:
         self._peer = peer
         self._get_state = get_state
         self._listening: asyncio.Server | None = None
+        self._keeper: asyncio.Task[None] | None = None
+        self._created_path = ""
+        self._has_warned = False
 
     @property
     def path(self) -> str:
@@ -71,22 +80,43 @@ class ProbeServer:
 
     async def start(self) -> None:
         import asyncio  # imported late, because `palm health` runs often and does not need it
+
+        await self._listen()
+        self._keeper = asyncio.create_task(self._keep_socket(), name="keep the health socket")
+
+    def close(self) -> None:
+        if self._keeper is not None:
+            self._keeper.cancel()
+        if self._listening is not None:
+            self._listening.close()
+        with suppress(OSError):
+            os.unlink(self._created_path)
+
+    async def _keep_socket(self) -> None:
+        import asyncio
+
+        while True:
+            await asyncio.sleep(SOCKET_CHECK_INTERVAL_S)
+            if not os.path.exists(self._created_path):
+                await self._listen()
+
+    async def _listen(self) -> None:
+        import asyncio
         import logging
 
         from palm.net.system import forks
 
-        try:
-            os.makedirs(_folder(), mode=0o700, exist_ok=True)
-            self._listening = await asyncio.start_unix_server(self._answer, self.path)
-            forks.register_addresses(self.path)
-        except OSError as error:
-            logging.getLogger("palm.server").warning("`palm health` will not find this instance: %s", error)
-
-    def close(self) -> None:
         if self._listening is not None:
-            self._listening.close()
-            with suppress(OSError):
-                os.unlink(self.path)
+            self._listening.close()  # first, because since Python 3.13 this also deletes the path
+        try:
+            path = self._created_path = self.path
+            os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+            forks.register_addresses(path)
+            self._listening = await asyncio.start_unix_server(self._answer, path)
+        except OSError as error:
+            if not self._has_warned:
+                logging.getLogger("palm.server").warning("`palm health` will not find this instance: %s", error)
+            self._has_warned = True
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         state = {"server": self._server, "instance": self._peer, **self._get_state()._asdict()}

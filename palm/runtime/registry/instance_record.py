@@ -80,6 +80,10 @@ class InstanceRecord:
             claim = self._registration.update(self._encode(), claims=(self._cluster, instance))
             self._host.spawn(claim, "publish a new address")
 
+    def publish_lost_address(self, is_lost: bool) -> None:
+        self._instance = replace(self._instance, has_lost_address=is_lost)
+        self._host.spawn(self.write(), "publish the state of the address")
+
     def mark_draining(self) -> None:
         """Mark the instance as shutting down. The caller must then call `write`."""
         self._instance = replace(self._instance, draining=True)
