@@ -8,10 +8,14 @@ Everything here must be used from the host's single event loop thread, except `H
 from __future__ import annotations
 
 from random import Random
+from types import FrameType
 from typing import Any, Awaitable, Callable, Coroutine, Mapping, Protocol, Sequence
 
 from palm.ports.registry import Registry
 from palm.ports.transport import Transport
+
+BLOCKED_LOOP_NS = 1_000_000_000
+"""The event loop of a server's coroutines counts as blocked once it has not turned for this long."""
 
 
 class Timer(Protocol):
@@ -58,12 +62,31 @@ class CancelItems(Protocol):
         """
 
 
+class LoopWatch(Protocol):
+    """Observes the event loop of an executor's coroutines. In one *turn*, a loop runs the callbacks that are ready."""
+
+    def blocked_ns(self) -> int:
+        """Return for how long the loop has not turned, or 0 if that is less than `BLOCKED_LOOP_NS`.
+
+        A pause of the whole process does not make the loop count as blocked.
+        """
+
+    def blocking_frame(self) -> FrameType | None:
+        """Return the innermost frame of the code that a blocked loop is running."""
+
+    def call_after_turn(self, callback: Callable[[], None]) -> None:
+        """Call `callback` on the host's event loop once the blocked loop has turned."""
+
+
 class Executor(Protocol):
     """Runs user code without blocking the event loop. Each server instance has one executor.
 
     The `run` callables passed to an executor must not raise; they report a failure in their return value (the outcome).
     None of the executor's methods blocks. The `done` callbacks are called on the event loop's thread.
     """
+
+    @property
+    def loop_watch(self) -> LoopWatch: ...
 
     def execute(
         self, label: str, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[list[Any]], None]

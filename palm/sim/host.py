@@ -198,6 +198,7 @@ class Host:
         "busy",
         "clock",
         "frozen",
+        "thawed_at",
         "kernel",
         "label",
         "incarnation",
@@ -243,6 +244,8 @@ class Host:
         """
         self.alive = True
         self.frozen = False
+        self.thawed_at = 0
+        """When the process last resumed after a freeze, on the clock of `monotonic`."""
         self.suspended = False
         """Whether the process is suspended, which means that it is paused and has lost its connections. The `suspend`
         method sets this flag, and `resume` clears the flag.
@@ -420,7 +423,7 @@ class Host:
 
     def _run_deferred(self) -> None:
         if self.alive and self.frozen and not (self._stopped or self.suspended):
-            self.frozen = False
+            self.frozen, self.thawed_at = False, self.monotonic()
             self.kernel.trace.record(self.label, self.machine, "thaw")
             deferred, self._deferred = self._deferred, []
             for callback in deferred:

@@ -80,6 +80,16 @@ class LogEntry(Struct):
     text: str
 
 
+class BlockedLoop(Struct):
+    """The event loop of an instance's `async def` functions, which has not turned for a second or more."""
+
+    blocker: str
+    """The name of the function that is running on it."""
+    blocked_us: int
+    functions: list[str]
+    """The functions that need this loop."""
+
+
 class InstanceReport(Struct, tag="status", omit_defaults=True):
     """An instance's answer to the `StatusQuery` with the same `number`."""
 
@@ -110,6 +120,7 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     """The reason why the instance cannot register, if any."""
     held_by_rate: list[str] = []
     """The functions and Django names whose tasks use up the instance's share of their `rate`."""
+    blocked_loop: BlockedLoop | None = None
 
 
 class CancelJob(Struct, tag="cancel"):

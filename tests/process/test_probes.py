@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
+import signal
 import socket
 import tempfile
 from collections.abc import Iterator
@@ -157,3 +160,67 @@ def test_child_process_is_not_killed_for_an_abandoned_stream(made: Cluster, scri
             assert len({next(words) for _ in range(60)}) == 1
             words.close()
     assert "was killed" not in running.output
+
+
+def test_health_finds_the_instance_again_after_its_temporary_folder_is_emptied(made: Cluster, script: str) -> None:
+    running = made.serve("--functions", "fetch", script=script)
+    folder = Path(os.environ["TMPDIR"], f"palm-{os.getuid()}")
+    for clean in (lambda: None, lambda: next(folder.iterdir()).unlink(), lambda: shutil.rmtree(folder.parent)):
+        clean()
+        wait_until(lambda: any(folder.glob("pages.*")), 30, lambda: running.output)
+        wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.output)
+    running.interrupt()
+    assert running.wait() == 0 and list(folder.iterdir()) == []
+
+
+BLOCKING_SERVER = """
+import asyncio, os, time, palm
+
+class Reports(palm.RegisteredServer):
+    async def follow(self, message):
+        await asyncio.Event().wait()
+
+    async def export(self, path):
+        async def write():
+            while not os.path.exists(path):
+                time.sleep(0.01)
+        await asyncio.gather(write())
+
+    async def notify(self, message): ...
+
+    def count(self, message): ...
+"""
+
+
+def test_blocked_loop_is_named_and_claims_only_plain_tasks_until_it_turns(made: Cluster, tmp_path: Path) -> None:
+    def detail() -> str:
+        return json.loads(made.palm("ps", "--json").stdout)[0]["detail"]
+
+    journal, release = str(tmp_path / "journal.db"), tmp_path / "release"
+    (tmp_path / "reports.py").write_text(BLOCKING_SERVER)
+    made.serve("--journal", journal, script=str(tmp_path / "reports.py"))
+    with Client(made.endpoint, journal=journal) as client:
+        follow = client.enqueue("reports.follow", b"")
+        wait_until(lambda: follow.state == "running", 30, lambda: follow.state)
+        client.enqueue("reports.export", bytes(release))
+        wait_until(lambda: detail().startswith("in export for"), 30, detail)
+        notify = client.enqueue("reports.notify", b"")
+        for _ in range(2):
+            client.enqueue("reports.count", b"").result(timeout=30)
+        assert notify.state == "waiting"
+        release.touch()
+        notify.result(timeout=30)
+
+
+@pytest.mark.parametrize("workers", [0, 1, 2])
+def test_user_signal_without_a_handler_does_what_the_manual_says(made: Cluster, script: str, workers: int) -> None:
+    options = ("--workers", str(workers)) if workers else ()
+    running = made.serve("--functions", "fetch", *options, script=script)
+    wait_until(lambda: palm("health").stdout.count(b"takes") == max(workers, 1), 30, lambda: running.output)
+    os.kill(running.pid, signal.SIGUSR1)
+    if workers == 1:
+        running.wait_for("was killed by SIGUSR1")
+        running.wait_for("serves at", 2)
+    else:
+        assert running.wait() == -signal.SIGUSR1
+        wait_until(lambda: running.output.count("is drained") == workers, 30, lambda: running.output)

@@ -24,7 +24,7 @@ class CoroutineLoop:
     """
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self.loop = asyncio.new_event_loop()
         self._batches: set[_Batch] = set()
         """The batches that have tasks. asyncio itself holds only weak references to tasks."""
         self._thread = 0
@@ -33,9 +33,9 @@ class CoroutineLoop:
     def run(self) -> None:
         """Run the loop until `stop`. Call this on a dedicated thread."""
         self._thread = threading.get_ident()
-        asyncio.set_event_loop(self._loop)
+        asyncio.set_event_loop(self.loop)
         try:
-            self._loop.run_forever()
+            self.loop.run_forever()
         finally:
             if forks.is_child:
                 sys.stderr.write("palm: a forked child cannot await on its parent's event loop, so it exits\n")
@@ -43,8 +43,8 @@ class CoroutineLoop:
         tasks = [task for batch in self._batches for task in batch.tasks]
         for task in tasks:
             task.cancel()
-        self._loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
-        self._loop.close()
+        self.loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
+        self.loop.close()
 
     def start(
         self,
@@ -60,25 +60,25 @@ class CoroutineLoop:
         """
         batch = _Batch(run, items, report, flush, within, self._batches)
         # The caller may be handling an earlier coroutine's outcome, in a copy of that coroutine's context.
-        self._loop.call_soon_threadsafe(batch.start, context=Context())
+        self.loop.call_soon_threadsafe(batch.start, context=Context())
 
         def cancel(only: Callable[[int, Any], bool] | None = None) -> None:
             with suppress(RuntimeError):  # the loop is closed, so there is nothing to cancel
-                self._loop.call_soon_threadsafe(batch.cancel, only)
+                self.loop.call_soon_threadsafe(batch.cancel, only)
 
         return cancel
 
     def stop(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        self.loop.call_soon_threadsafe(self.loop.stop)
 
     def _stop_in_child(self) -> None:
         """Stop this event loop in a forked child process. The child's copy of the loop shares its selector with the
         parent, and would run the parent's other tasks a second time.
         """
         if self._thread == threading.get_ident():
-            self._loop.stop()
+            self.loop.stop()
             # asyncio has no public API for this. uvloop has none at all, and runs its ready callbacks before it stops.
-            getattr(self._loop, "_ready", []).clear()
+            getattr(self.loop, "_ready", []).clear()
 
 
 class _Batch:

@@ -101,10 +101,26 @@ class Causes:
             cause = self.explain(nested, (*callers, stage.server)) if len(callers) < MAX_NESTING else Cause()
             text = f"{stage.server} is waiting for a nested call to {nested.route}: {cause.text or nested.waits}"
             return Cause(text, cause.blocked_by)
-        return _describe_broken(broken[0]) if broken else Cause()
+        return _describe_broken(broken[0]) if broken else self._blocked_loop_at(stage)
+
+    def _blocked_loop_at(self, stage: Stage) -> Cause:
+        """Name the function that blocks the event loop, if all of this stage's messages are waiting for such a loop."""
+        holders = [status for status in self._instances[stage.server] if _holds_messages(status, stage.function)]
+        if holders and all(_has_blocked_loop(status, stage.function) for status in holders):
+            return _describe_broken(holders[0])
+        return Cause()
 
     def _has_messages(self, stage: Stage) -> bool:
         return any(status.pong is not None and status.pong.in_flight for status in self._instances[stage.server])
+
+
+def _holds_messages(status: InstanceStatus, function: str) -> bool:
+    return any(counts.name == function and counts.in_flight for counts in status.functions or ())
+
+
+def _has_blocked_loop(status: InstanceStatus, function: str) -> bool:
+    loop = None if status.report is None else status.report.blocked_loop
+    return loop is not None and function in loop.functions and bool(status.detail)
 
 
 def _describe_broken(status: InstanceStatus) -> Cause:

@@ -87,6 +87,7 @@ class _LaneState:
         self.capacity = instance.capacities[function]
         self.declared = instance.signatures[function].declared
         self.is_once = options.at_most_once
+        self.needs_loop = function in instance.invoker.loop_functions
         self.options = options
         # With `at_most_once`, the instance never runs a message again by itself. Only the journal does.
         priority = effective_priority_of(queue.priority, is_call=False)
@@ -124,6 +125,8 @@ class LocalRunner:
         self._instance = instance
         self._host = instance.host
         self._scheduler = instance.scheduler
+        self._loop_watch = instance.invoker.executor.loop_watch
+        self._is_awaiting_loop = False
         self._wake = wake
         self._lanes: dict[Lane, _LaneState] = {}
         self._wanted: Mapping[Lane, bool] = {}
@@ -254,6 +257,8 @@ class LocalRunner:
         function = state.lane.target.function
         if state.lane not in self._wanted or not self._instance.can_run(function):
             return 0
+        if self._waits_for_loop(state):
+            return 0
         if self._is_held_back(state):
             return int(not state.offered and self._host.now() >= state.paused_until)
         if state.capacity.calls:
@@ -263,7 +268,30 @@ class LocalRunner:
     def _is_held_back(self, state: _LaneState) -> bool:
         return state.lane.target.function in self.failing and self._wanted.get(state.lane, False)
 
+    def _waits_for_loop(self, state: _LaneState) -> bool:
+        """Whether the lane's tasks could not start, because their event loop is blocked. If so, slots are requested
+        again once it has turned.
+
+        Claims that are already under way are kept. If they were undone, a loop that is blocked most of the time
+        might never get a task from a slow journal.
+        """
+        if not (state.needs_loop and self._loop_watch.blocked_ns()):
+            return False
+        if not self._is_awaiting_loop:
+            self._is_awaiting_loop = True
+            self._loop_watch.call_after_turn(self._on_loop_turned)
+        return True
+
+    def _on_loop_turned(self) -> None:
+        self._is_awaiting_loop = False
+        self._update_requests()
+
     def _on_granted(self, state: _LaneState, slots: int) -> None:
+        if self._waits_for_loop(state):  # the request is older than the blockage, and has waited for its `rate`
+            if state.request is not None:
+                self._scheduler.resize_request(state.request, 0)
+            self._scheduler.use_slots(state.lane.target.function, slots)
+            return
         state.reserved += slots
         if self._reserved_since is None:
             self._reserved_since = self._host.now()
@@ -408,7 +436,7 @@ class LocalRunner:
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
         self._end(outcomes)
         self._update_request(state)
-        if ran:
+        if ran and not self._waits_for_loop(state):
             self._offer(state, 0)
 
     def on_overdue(self, sequences: Sequence[int], *, is_running: bool) -> None:

@@ -17,6 +17,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
+from types import FrameType
 from typing import Any, TypeVarTuple, Unpack
 from weakref import WeakKeyDictionary
 
@@ -69,6 +70,10 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         """A queue whose first entry is the callback that is running. The other entries are the callbacks that became
         due while the running callback was blocked.
         """
+        self.turn_began_at: int | None = None
+        """When the running callback and those that were ready with it began, or None if the loop is idle."""
+        self.turn_waiters: list[Callable[[], None]] = []
+        """The process calls these once those callbacks have run."""
         self._outer: tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None] = (None, None)
         self._blocked_task: asyncio.Task[Any] | None = None
         self._stack: greenlet | None = None
@@ -95,6 +100,11 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
 
     def unfinished_tasks(self) -> list[asyncio.Task[Any]]:
         return [task for task in self._tasks if not task.done()]
+
+    @property
+    def blocked_frame(self) -> FrameType | None:
+        """The innermost frame of a callback that is blocked."""
+        return None if self._stack is None else self._stack.gr_frame
 
     def run_main(self, main: Coroutine[Any, Any, Any]) -> Any:
         """Block the calling thread until `main` ends, cancel the other tasks and close, as `asyncio.run` does."""
@@ -330,9 +340,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self.enter()
         try:
             while not self._closed:
-                if not self._ready[0].cancelled():
-                    self._ready[0]._run()
-                self._ready.popleft()
+                self._turn()
                 if not self._ready:
                     self._scheduler.park()
         finally:
@@ -340,6 +348,16 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self._ready.clear()
             self.leave()
             sandbox.enter(previous)
+
+    def _turn(self) -> None:
+        self.turn_began_at = self._scheduler.monotonic()
+        for _ in range(len(self._ready)):
+            if not self._closed and not self._ready[0].cancelled():
+                self._ready[0]._run()
+            self._ready.popleft()
+        self.turn_began_at = None
+        while self.turn_waiters:
+            self._scheduler.call_soon(self.turn_waiters.pop(0))
 
     def _close_coroutines(self, generators: list[AsyncGenerator[Any, Any]]) -> None:
         if not (self._tasks or generators or self._generators or self._wrapped):

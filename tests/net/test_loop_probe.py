@@ -1,0 +1,68 @@
+"""The real executor notices a blocked event loop, and shows which code blocks it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from palm.net.threads import loop_probe
+from palm.net.threads.executor import ThreadExecutor
+from palm.runtime.user_code.blocked_loop import describe_blocked_loop
+from tests.support.aio import in_loop
+
+
+@pytest.fixture(autouse=True)
+def checks_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop_probe, "CHECK_INTERVAL_S", 3600)
+
+
+@asynccontextmanager
+async def blocked_executor() -> AsyncIterator[tuple[ThreadExecutor, threading.Event]]:
+    executor = ThreadExecutor(asyncio.get_running_loop(), "test")
+    has_begun, release = threading.Event(), threading.Event()
+
+    async def export(_: None) -> None:
+        has_begun.set()
+        release.wait()
+
+    executor.execute_async(export, [None], lambda *_: None)
+    try:
+        await asyncio.to_thread(has_begun.wait)
+        yield executor, release
+    finally:
+        release.set()
+        assert await executor.aclose(30)
+
+
+@in_loop
+async def test_loop_is_blocked_from_the_fourth_missed_check_until_it_turns() -> None:
+    """A pause of the whole process delays only one check, however long it is."""
+    async with blocked_executor() as (executor, release):
+        watch, has_turned = executor.loop_watch, asyncio.Event()
+        for _ in range(1 + loop_probe.MISSED_CHECKS):
+            assert describe_blocked_loop(watch, ["export"]) is None
+            watch._check()
+        blocked = describe_blocked_loop(watch, ["export"])
+        assert blocked is not None and blocked.blocker.endswith("<locals>.export")
+        watch.call_after_turn(has_turned.set)
+        release.set()
+        await has_turned.wait()
+        assert watch.blocked_ns() == 0
+
+
+@in_loop
+async def test_missed_checks_do_not_add_up_across_turns() -> None:
+    async with blocked_executor() as (executor, release):
+        watch, has_turned = executor.loop_watch, asyncio.Event()
+        for _ in range(loop_probe.MISSED_CHECKS):
+            watch._check()
+        watch.call_after_turn(has_turned.set)
+        release.set()
+        await has_turned.wait()
+        for _ in range(loop_probe.MISSED_CHECKS):
+            watch._check()
+            assert watch.blocked_ns() == 0
