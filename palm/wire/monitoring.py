@@ -64,6 +64,10 @@ class FunctionDetails(Struct, omit_defaults=True):
     """The traceback of the function's most recent error. The traceback is empty if the monitoring tool does not have
     permission to read logs.
     """
+    failed_runs: dict[str, int] = {}
+    """How many runs have failed with each kind of error, including those that were retried. It is empty without that
+    permission, and in releases up to 0.15.0.
+    """
 
 
 class RelayedReport(Struct):

@@ -8,11 +8,14 @@ from dataclasses import dataclass, field
 from typing import Sequence
 
 from palm.core.message import STOPPED, Failure, FunctionCounts, Payload, Status
-from palm.core.text.printable import one_line
+from palm.core.text.printable import encodable, one_line
 from palm.errors import SNOOZED, format_exception_line, location_in
 from palm.runtime.user_code.quantiles import Quantiles
 
 MS = 1_000_000
+
+MAX_ERROR_KINDS = 16
+"""Bounds a status report, because a program can create exception classes without end."""
 
 _FAILURES = {Status.FAILED, Status.DEAD_LETTERED, Status.UNKNOWN_FATE}
 
@@ -55,6 +58,8 @@ class FunctionStats:
     """The time at which the latest scheduled retry is due, counting only messages that have failed more than
     once.
     """
+    failed_runs: dict[str, int] = field(default_factory=dict)
+    """The runs that count as `failed` or `retried`, by the kind of their error."""
     _queued_us: int = 0
     _error: tuple[Failure, int] | None = None
     """The last error and its time."""
@@ -84,7 +89,10 @@ class FunctionStats:
             ]
             self.application_errors += sum(error.retry is None for error in errors if error.status)
             if faults := [error for error in errors if not error.status]:
-                self.failed += sum(fault.retry is None for fault in faults)
+                for fault in faults:
+                    if fault.retry is None:  # `record_retry` has counted the others
+                        self.failed += 1
+                        self._count_failed_run(fault)
                 self._error = faults[0], now
         if count:
             self.count += count
@@ -103,6 +111,7 @@ class FunctionStats:
             self.application_errors += 1
             return
         self.failed += 1
+        self._count_failed_run(failure)
         self._error = failure, now
 
     def record_retry(self, failure: Failure, now: int, due: int, tries: int) -> None:
@@ -110,10 +119,16 @@ class FunctionStats:
         `due`.
         """
         self.retried += 1
+        self._count_failed_run(failure)
         self.retry_due = max(self.retry_due, due)
         if tries > 1:
             self.repeated_retry_due = max(self.repeated_retry_due, due)
         self._error = failure, now
+
+    def _count_failed_run(self, failure: Failure) -> None:
+        kind = encodable(failure.kind)
+        if kind in self.failed_runs or len(self.failed_runs) < MAX_ERROR_KINDS:
+            self.failed_runs[kind] = self.failed_runs.get(kind, 0) + 1
 
     def counts(self, name: str, now: int) -> FunctionCounts:
         """Return the function's statistics as `FunctionCounts`.
