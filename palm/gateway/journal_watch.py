@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
 from palm.core.route import parse_route
 from palm.errors import PalmError
 from palm.gateway.network_time import MeteredJournal
+from palm.journal.lock_holders import describe_blockers, find_blockers
+from palm.journal.silence import NOTICE_AFTER_S, WatchedJournal
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.status import JobStatus
 from palm.runtime.client.route_text import route_text
@@ -36,6 +39,9 @@ the network does not count.
 
 WAIT_S = 0.5
 """How long a caller waits for a fresh read of the journal before it gets the previous snapshot instead."""
+
+DOWN_AFTER_S = 30.0
+"""The silence after which the journal counts as down. The gateway still waits, because a count may only be slow."""
 
 
 class JournalView(NamedTuple):
@@ -64,12 +70,21 @@ class JournalView(NamedTuple):
     namespace: str = "palm"
     servers_with_only_dependents: Collection[str] = ()
     """The servers whose `faults` would all fail again at once, because their parents are still failed."""
+    silent_s: float = 0.0
+    """For how long the next read has had no answer, or 0 if that is less than `NOTICE_AFTER_S`."""
+    lock: str = ""
+    """Names the sessions that block that read, if they are known."""
+
+    @property
+    def is_up(self) -> bool:
+        return not self.error and self.silent_s < DOWN_AFTER_S
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
         retries = [one._replace(error=one.error[:MAX_ERROR_LENGTH]) for one in self.retries]
         return {
+            "is_journal_stale": bool(self.error or self.silent_s),
             "task_counts": [
                 backlog._asdict()
                 | {"oldest_wait_s": self.oldest_waits_s.get(backlog.server, 0.0)}
@@ -103,9 +118,15 @@ class JournalWatch:
 
     def __init__(self, table: TaskTable) -> None:
         self._table = table
-        table.journal = self._journal = MeteredJournal(table.journal)
+        self._watched = WatchedJournal(table.journal)
+        table.journal = self._journal = MeteredJournal(self._watched)
+        # Not asyncio's own threads, which may all be waiting for the journal on behalf of requests.
+        self._threads = ThreadPoolExecutor(2, "palm-journal-watch")
+        self._lock = ""
+        self._lock_search: asyncio.Future[None] | None = None
+        self._lock_stale_at = 0.0
         self._view = JournalView(namespace=table.namespace)
-        self._reading: asyncio.Task[None] | None = None
+        self._reading: asyncio.Future[None] | None = None
         self._stale_at = 0.0
         self._last_read_s = 0.0
         self._retries_stale_at = 0.0
@@ -117,10 +138,22 @@ class JournalWatch:
 
     async def view(self) -> JournalView:
         if (self._reading is None or self._reading.done()) and time.monotonic() >= self._stale_at:
-            self._reading = asyncio.create_task(asyncio.to_thread(self._refresh))
+            self._reading = asyncio.wrap_future(self._threads.submit(self._refresh))
         if self._reading is not None:
             await asyncio.wait([self._reading], timeout=WAIT_S)
-        return self._view
+        silent_s = self._watched.silent_s
+        if silent_s < NOTICE_AFTER_S:
+            self._lock, self._lock_stale_at = "", 0.0
+            return self._view
+        if (self._lock_search is None or self._lock_search.done()) and time.monotonic() >= self._lock_stale_at:
+            self._lock_search = asyncio.wrap_future(self._threads.submit(self._find_lock))
+            await asyncio.wait([self._lock_search], timeout=WAIT_S)
+        return self._view._replace(silent_s=silent_s, lock=self._lock)
+
+    def _find_lock(self) -> None:
+        blockers = find_blockers(self._watched.inner)
+        self._lock = describe_blockers(blockers) if blockers else ""
+        self._lock_stale_at = time.monotonic() + NOTICE_AFTER_S
 
     def _refresh(self) -> None:
         table, started_at = self._table, time.monotonic()

@@ -27,6 +27,9 @@ from palm.runtime.client.survey import InstanceStatus
 from palm.runtime.release import release_of
 
 EVENT_INTERVAL_S = 1.0
+LETTERS_WAIT_S = 3.0
+"""How long a snapshot waits for the dead letters, whose table may be locked. The page gives up after ten seconds."""
+
 MAX_LETTERS = 50
 MAX_ERRORS = 20
 MAX_JOBS = 500
@@ -44,6 +47,7 @@ class DashboardEvents:
         self._snapshot: dict[str, Any] = {}
         self._events: dict[bool, bytes] = {}
         """The encoded snapshot, by whether it is redacted."""
+        self._reading_letters: asyncio.Task[None] | None = None
         self._letters_version: object = None
         self._letters: list[StoredDeadLetter] = []
 
@@ -67,7 +71,7 @@ class DashboardEvents:
             if observation is not self._observation:
                 journal = await self._journal.view()
                 if not journal.error:  # reading from a failing database would delay the page
-                    await asyncio.to_thread(self._read_letters)
+                    await self._refresh_letters()
                 data = snapshot(observation, self._watch.totals, self._letters, journal) | {
                     "namespace": self._namespace
                 }
@@ -77,6 +81,14 @@ class DashboardEvents:
             return self._events[is_redacted]
         except PalmError as error:
             return _event({"error": str(error)})
+
+    async def _refresh_letters(self) -> None:
+        if self._reading_letters is not None and not self._reading_letters.done():
+            return
+        reading = self._reading_letters = asyncio.create_task(asyncio.to_thread(self._read_letters))
+        await asyncio.wait([reading], timeout=LETTERS_WAIT_S)
+        if reading.done():
+            reading.result()
 
     def _read_letters(self) -> None:
         """Load the dead letters for the dashboard. There may be thousands of dead letters, so they are reloaded only

@@ -183,7 +183,7 @@ def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[
 
 
 def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
-    is_up = not journal.error
+    is_up = journal.is_up
     yield from _family("palm_journal_up", "gauge", "Whether the gateway can read the journal", [("", int(is_up))])
     backlogs = {server: Backlog(server) for server in totals.server_names} | {
         backlog.server: backlog for backlog in journal.backlogs

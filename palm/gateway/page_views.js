@@ -195,5 +195,6 @@ function draw() {
   if (!view.snapshot || document.hidden) return;
   byId("namespace").textContent = view.snapshot.namespace ?? "";
   for (const [id, render] of Object.entries(VIEWS)) fill(id, render(view.snapshot));
+  for (const id of ["tasks", "named-jobs"]) byId(id).classList.toggle("stale", Boolean(view.snapshot.is_journal_stale));
   fill("navigation", navigationView(view.snapshot));
 }

@@ -7,7 +7,8 @@ import threading
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Callable, Iterator, Protocol, Sequence, TypeVar
+from typing import Callable, Iterator, Protocol, Sequence, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from palm.errors import JournalError
 from palm.journal.connection_limits import advice_for, reached_limit
@@ -57,6 +58,15 @@ class Connection(Transaction, Protocol):
         """Roll back, and wait until all that this connection has seen is durable. Raises if it may be out of date."""
 
 
+class PostgresSession(Protocol):
+    """The part of a connection to PostgreSQL that other threads may use."""
+
+    backend_pid: int
+    is_pooled: bool
+
+    def cancel(self) -> None: ...
+
+
 class Database(Protocol):
     url: str
     dialect: Dialect
@@ -76,6 +86,8 @@ class PooledJournal:
         self.url = database.url
         self.dialect = database.dialect
         self._database = database
+        self._connections = WeakValueDictionary[int, Connection]()
+        """The connections for transactions, whether idle or in use."""
         self._migrations = migrations
         self._is_migrated = not migrates
         self._may_lack_connection = False
@@ -150,6 +162,15 @@ class PooledJournal:
         self._trim(keep=0)
         pause_listeners(self.url, f"{refusal}. {advice_for(limit)}")
 
+    def connect_unpooled(self) -> Connection:
+        """Open a connection that the caller must close. It waits neither for the pool nor for a migration."""
+        return self._database.connect()
+
+    def postgres_sessions(self) -> list[PostgresSession]:
+        """Return the connections of a PostgreSQL journal, including those that other threads are using."""
+        connections = [reference() for reference in self._connections.valuerefs()]  # a copy, so it is thread-safe
+        return cast("list[PostgresSession]", list(filter(None, connections)))  # the caller has checked the dialect
+
     def close(self) -> None:
         for subscriptions in self._subscriptions.pop(os.getpid(), {}).values():
             subscriptions.close()
@@ -196,6 +217,7 @@ class PooledJournal:
                 connection, is_new = self._idle[os.getpid()].pop(), False
             except LookupError:
                 connection, is_new = self._connect(), True
+                self._connections[id(connection)] = connection
             try:
                 return connection, begin(connection)
             except JournalError as error:

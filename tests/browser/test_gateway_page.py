@@ -23,11 +23,13 @@ from palm import Client, Files
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.errors import HandlerFailed, JobCancelled
 from palm.gateway.history import Minute
+from palm.gateway.journal_watch import JournalView
 from palm.gateway.live import snapshot
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import ClientView, Observation
 from palm.runtime.client.survey import InstanceStatus
+from palm.tasks.counts import Backlog
 from palm.wire.client_record import ClientRecord, JobRecord
 from tests.browser.conftest import listening
 from tests.gateway.conftest import Served, gateway
@@ -216,6 +218,24 @@ def test_page_asks_for_a_token(opened: Open, own: Cluster, tmp_path: Path) -> No
         expect(shown.locator("#live")).to_have_text(said, timeout=20_000)
     expect(shown.locator("#servers")).to_contain_text("letters")
     expect(shown.get_by_role("button", name="Drain")).to_have_count(0)
+
+
+def test_counts_of_a_silent_journal_are_greyed_out(opened: Open, served: Served) -> None:
+    shown = opened(served.url)
+    expect(shown.locator("#live")).to_have_text("live", timeout=20_000)
+    observation, totals = Observation([], {}), ClusterTotals()
+    totals.record(observation, 0.0)
+    for silent_s in 7, 0:
+        journal = JournalView([Backlog("mail", dispatchers=1)], silent_s=silent_s)
+        opacity, problems = shown.evaluate(
+            """snapshot => {
+                palmGateway.show(JSON.parse(snapshot));
+                return [getComputedStyle(document.querySelector("#tasks")).opacity,
+                    document.querySelector("#problems").innerText];
+            }""",
+            json.dumps(snapshot(observation, totals, journal=journal)),
+        )
+        assert (float(opacity) < 1) == ("has not answered for 7 s" in problems) == bool(silent_s)
 
 
 def statuses(count: int) -> Iterator[InstanceStatus]:
