@@ -97,6 +97,13 @@ def test_why_reports_the_lock_and_leaves_no_session_waiting(
         wait_until(lambda: waiting_pids(url) == [vacuum], 30, lambda: str(waiting_pids(url)))
 
 
+def test_why_reports_one_lock_on_both_tasks_and_jobs_once(letters: Cluster, url: str, capsys) -> None:
+    with psycopg.connect(url) as migration:
+        migration.execute("LOCK TABLE palm_tasks, palm_jobs")
+        [finding] = json.loads(why(letters, url, capsys, "--json"))
+        assert f"session {migration.info.backend_pid} " in finding["explanation"]
+
+
 def test_role_without_statistics_learns_only_which_session_blocks(letters: Cluster, url: str, capsys) -> None:
     role = url.rpartition("/")[2]
     with psycopg.connect(url) as admin:
