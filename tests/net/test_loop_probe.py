@@ -55,6 +55,20 @@ async def test_loop_is_blocked_from_the_fourth_missed_check_until_it_turns() -> 
 
 
 @in_loop
+async def test_blockage_that_ends_while_it_is_being_described_raises_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with blocked_executor() as (executor, release):
+        watch, has_turned = executor.loop_watch, asyncio.Event()
+        frame = watch.blocking_frame()
+        watch.call_after_turn(has_turned.set)
+        release.set()
+        await has_turned.wait()
+        monkeypatch.setattr(watch, "blocked_ns", lambda: 2_000_000_000)
+        monkeypatch.setattr(watch, "blocking_frame", lambda: frame)
+        blocked = describe_blocked_loop(watch, ["export"])
+        assert blocked is not None and blocked.blocked_us == 2_000_000
+
+
+@in_loop
 async def test_missed_checks_do_not_add_up_across_turns() -> None:
     async with blocked_executor() as (executor, release):
         watch, has_turned = executor.loop_watch, asyncio.Event()

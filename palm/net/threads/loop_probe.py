@@ -59,7 +59,8 @@ class LoopProbe:
         self._queue(lambda: self._call_on_own_loop(callback))
 
     def _check(self) -> None:
-        if self._watched is None:
+        if self._watched is None or self._watched.is_closed():  # a loop that user code has stopped is not blocked
+            self.stop()
             return
         if self._sent_at is None:
             self._sent_at, self._missed_checks = monotonic_ns(), 0

@@ -33,8 +33,7 @@ def _name_of_running_code(frame: FrameType | None) -> str:
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if module == "asyncio.events" and frame.f_code.co_name == "_run":
-            # Before Python 3.12, only the handle of a task's current step reveals its context.
-            work: Work | None = frame.f_locals["self"]._context.get(CURRENT)
+            work = _work_of_handle(frame)
             if work is not None and work.is_running(work.index):
                 return method_name_for(work.batch.header)
             break
@@ -42,3 +41,10 @@ def _name_of_running_code(frame: FrameType | None) -> str:
             outermost = frame.f_code.co_qualname
         frame = frame.f_back
     return outermost
+
+
+def _work_of_handle(frame: FrameType) -> Work | None:
+    """Before Python 3.12, only the `asyncio.Handle` of a task's current step reveals its context."""
+    # The loop's thread runs on meanwhile, and a frame that has ended no longer has its handle.
+    context = getattr(frame.f_locals.get("self"), "_context", None)
+    return None if context is None else context.get(CURRENT)

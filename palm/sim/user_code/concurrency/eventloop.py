@@ -344,7 +344,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
                 if not self._ready:
                     self._scheduler.park()
         finally:
-            self._stack = None
+            self._stack = self.turn_began_at = None
             self._ready.clear()
             self.leave()
             sandbox.enter(previous)
