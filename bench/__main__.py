@@ -34,7 +34,7 @@ SUBJECTS = {
     ),
     "capacity": (
         *("worker_costs", "many_workers", "large_cluster", "sim_rate"),
-        *("model_machine", "model_passes", "predict"),
+        *("model_machine", "model_passes", "model_clock", "predict"),
     ),
 }
 """The benchmarks of each package. Each is a module whose function `measure` returns a `Figure` or yields several."""
@@ -55,6 +55,7 @@ SLOW = (
         "bucket_tables",
     ),
     *("shared_server", "scale_out", "overload", "sick_worker", "queued_calls", "many_workers", "model_passes"),
+    "model_clock",
 )
 """The benchmarks that have one round by default, because it takes most of a minute."""
 

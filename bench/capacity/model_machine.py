@@ -1,6 +1,6 @@
 """The CPU time of a `ModelMachine`: the default test of a correct counter, and shrinking six servers' failures.
 
-The bugs are a race in that counter, and those in examples/testing/models that need no PostgreSQL. Each round
+The bugs are a race in that counter, and five from examples/testing/models that need no PostgreSQL. Each round
 uses another seed. Shrinking is timed from the first failure, and its result is counted in generated calls and faults.
 """
 
@@ -67,7 +67,7 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
     passing = [_time_passing(number, examples=2 if smoke else 100) for number in range(rounds)]
     yield _with_target("model_machine", "CPU s for a pass", passing, PASSING_TARGET_S)
     examples = import_module("examples.testing.models.test_models")
-    machines = [RacyCounterUnderFaults, examples.LogUnderFaults, examples.IdsUnderFaults, examples.ShelfUnderFaults]
+    machines = [RacyCounterUnderFaults, examples.LogUnderFaults, examples.IdsUnderFaults, examples.LeasesUnderFaults]
     machines += [examples.OrdersUnderFaults, examples.QueueUnderFaults]
     tries = [
         _shrink(machine, number, smoke) for number in range(rounds) for machine in machines[: 1 if smoke else None]

@@ -478,6 +478,8 @@ class Host:
 
     def call_after(self, duration: int, callback: Callable[[], None], is_routine: bool = False) -> HostTimer:
         """Schedule a callback for user code, after `duration` ns on its clock."""
+        if self.kernel.wrap_timer is not None and not is_routine:
+            callback = self.kernel.wrap_timer(self, callback)
         timer = HostTimer(self, self.now() + duration, callback, is_routine)
         timer.start()
         return timer

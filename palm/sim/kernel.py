@@ -291,6 +291,8 @@ class Kernel:
         self.running = False
         self.direct_request_ns = 0
         """How far the clock jumps when the test itself sends a request to a simulated service."""
+        self.wrap_timer: Callable[[Any, Callable[[], None]], Callable[[], None]] | None = None
+        """Gets the host and the callback of each timer that user code sets, and returns the callback to use."""
         self._on_stop = on_stop
         """Called whenever `run` or `run_until` has finished running events."""
         self._queue: list[Any] = self.environment._queue

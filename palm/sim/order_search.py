@@ -7,7 +7,8 @@ steps and not by time, which keeps its result deterministic.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from itertools import chain
 from math import inf
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -40,10 +41,12 @@ def find_order(
     steps: int,
     *,
     defers_unanswered: bool = False,
+    alternatives: Callable[[State, AnyOperation], Iterable[State | None]] = lambda state, operation: (),
 ) -> SearchResult[AnyOperation]:
     """Decide whether the operations are linearizable, with about `steps` calls of `apply`.
 
     `apply` returns the state after an operation, or None if the operation cannot give its result in the given state.
+    If an operation can have other effects, `alternatives` yields such a value for each, which also counts as a step.
     Operations whose times touch count as overlapping.
 
     Operations are tried in the order of their calls, which explains a long valid history soonest. If the search
@@ -71,10 +74,11 @@ def find_order(
     def extend(done: int, state: State, candidates: int) -> Iterator[tuple[int, State, AnyOperation]]:
         nonlocal steps
         for index in sorted(_indexes_in(candidates), key=call_order.__getitem__):
-            steps -= 1
-            after = apply(state, ordered[index])
-            if after is not None and is_new(done | 1 << index, after):
-                yield done | 1 << index, after, ordered[index]
+            operation = ordered[index]
+            for after in chain([apply(state, operation)], alternatives(state, operation)):
+                steps -= 1
+                if after is not None and is_new(done | 1 << index, after):
+                    yield done | 1 << index, after, operation
 
     def successors(done: int, state: State) -> Iterator[tuple[int, State, AnyOperation]]:
         candidates = called_before[_lowest_index(~done)] & ~done

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from math import inf
+from typing import NamedTuple
 
 from palm.errors import JournalError
 from palm.sim.cluster import Cluster
@@ -34,6 +35,20 @@ _NEXT_TIMES = (
 )
 
 
+class Pace(NamedTuple):
+    """When to skip.
+
+    Attributes:
+        quiet_ns: How long nothing must have happened before a skip.
+        min_skip_ns: The shortest skip.
+        margin_ns: How long before the next timer a skip ends. A task always gets `MARGIN_NS`.
+    """
+
+    quiet_ns: int
+    min_skip_ns: int = MIN_SKIP_NS
+    margin_ns: int = MARGIN_NS
+
+
 class IdleTime:
     """Runs one simulation, and skips its idle time.
 
@@ -53,39 +68,46 @@ class IdleTime:
         self._activity = 0, 0
         self._quiet_since_ns = 0
 
-    def run(self, until_ns: int, is_done: Callable[[], bool] | None = None) -> bool:
+    def run(
+        self,
+        until_ns: int,
+        is_done: Callable[[], bool] | None = None,
+        pace: Pace | None = None,
+        before_skip: Callable[[], object] = bool,
+    ) -> bool:
         """Run the simulation until the given time, or until `is_done` returns True. Returns whether it did."""
-        kernel = self._kernel
+        kernel, pace = self._kernel, pace or Pace(self.quiet_ns)
         while True:
-            end_ns = min(until_ns, kernel.now + self.quiet_ns)
+            end_ns = min(until_ns, kernel.now + pace.quiet_ns)
             if is_done is None:
                 kernel.run(end_ns)
             elif kernel.run_until(is_done, end_ns):
                 return True
             if end_ns == until_ns:
                 return False
-            self.skip(until_ns, is_done or bool)
+            before_skip()
+            self.skip(until_ns, is_done or bool, pace)
 
-    def skip(self, until_ns: int, is_done: Callable[[], bool] = bool) -> None:
+    def skip(self, until_ns: int, is_done: Callable[[], bool] = bool, pace: Pace | None = None) -> None:
         """Jump ahead if the cluster has been idle, but not beyond `until_ns`, nor once `is_done` returns True. Call
         this method regularly.
         """
-        kernel = self._kernel
-        if not self._has_been_quiet() or until_ns - kernel.now < MIN_SKIP_NS:
+        kernel, pace = self._kernel, pace or Pace(self.quiet_ns)
+        if not self._has_been_quiet(pace) or until_ns - kernel.now < pace.min_skip_ns:
             return
         # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
         kernel.run_until(lambda: is_done() or self.next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS)
         task_ns = self._next_task_ns()
-        duration = min(until_ns, task_ns, self.next_timer_ns()) - MARGIN_NS - kernel.now
-        if duration >= MIN_SKIP_NS and self._has_been_quiet() and not is_done() and not self._has_work():
+        duration = min(min(until_ns, self.next_timer_ns()) - pace.margin_ns, task_ns - MARGIN_NS) - kernel.now
+        if duration >= pace.min_skip_ns and self._has_been_quiet(pace) and not is_done() and not self._has_work():
             self._jump(duration)
         self._quiet_since_ns = kernel.now
 
-    def _has_been_quiet(self) -> bool:
+    def _has_been_quiet(self, pace: Pace) -> bool:
         activity = len(self._timeline.steps), len(self._cluster.recorder.entries)
         if activity != self._activity:
             self._activity, self._quiet_since_ns = activity, self._kernel.now
-        return self._kernel.now - self._quiet_since_ns >= self.quiet_ns
+        return self._kernel.now - self._quiet_since_ns >= pace.quiet_ns
 
     def next_timer_ns(self, ignored: object = None) -> int:
         """Return the time of the next event, except the protocol's routine and an `ignored` process's timers."""

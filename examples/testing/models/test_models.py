@@ -1,4 +1,4 @@
-"""Six servers, each judged by a plain model. Each test fails for the server with the bug, and passes for its fix.
+"""Seven servers, each judged by a plain model. Each test fails for the server with the bug, and passes for its fix.
 
 The bank needs PostgreSQL's programs. To read the failures, run `pytest examples/testing/models --runxfail`.
 """
@@ -16,9 +16,10 @@ from palm.testing import ModelMachine, result_of
 
 sys.path.insert(0, str(Path(__file__).parent))  # not needed in your own project
 from append_log import FixedLog, Log
-from leased_shelf import FixedShelf, Shelf
+from lease import LEASE_S, FixedLeases, Leases
 from order_service import PROVIDER, FixedOrders, OrderClosed, Orders
 from redis_queue import FixedQueue, Queue
+from seat_hold import HOLD_S, SWEEP_EVERY_S, FixedSeat, Seat
 from transfers import Bank, FixedBank, Overdrawn, migrate
 from unique_ids import FixedIds, Ids
 
@@ -58,24 +59,69 @@ class LogUnderFaults(ModelMachine):
     calls = {"append": st.fixed_dictionaries({"value": st.integers(0, 9)}), "read": NO_ARGUMENTS}
 
 
-class ListOfItems:
-    def __init__(self):
-        self.added = []
+class Lease:
+    owner, until = None, 0
 
-    def add(self, item):
-        self.added.append(item)
+    def holder(self, now):
+        if now >= self.until:
+            self.owner = None  # `now` can go back, but a lease that has expired must not return
+        return self.owner
 
-    def items(self):
-        return self.added
+    def acquire(self, owner, now):
+        is_free = self.holder(now) is None
+        if is_free:
+            self.owner, self.until = owner, now + LEASE_S
+        return is_free
+
+    def release(self, owner, now):
+        if self.holder(now) == owner:
+            self.owner = None
 
 
-class ShelfUnderFaults(ModelMachine):
-    server, model = Shelf, ListOfItems
-    calls = {"add": st.fixed_dictionaries({"item": st.integers(0, 9)}), "items": NO_ARGUMENTS}
+AN_OWNER = st.sampled_from(["ann", "bob"])
+
+
+class LeasesUnderFaults(ModelMachine):
+    server, model = Leases, Lease
+    calls = {"acquire": AN_OWNER, "release": AN_OWNER, "holder": NO_ARGUMENTS}
     faults = ("kill", "pause", "delay", "cut", "cut-service")
+    palm_durations = [LEASE_S]
+    palm_at_most_once = True  # a second run of `acquire` would find its own lease
 
     def palm_setup(self, sim):
         sim.redis("redis://cache")
+
+
+class OneSeat:
+    buyer, until, is_sold = None, 0, False
+
+    def hold(self, buyer, now):
+        self._expire(now)
+        is_free = self.buyer is None
+        if is_free:
+            self.buyer, self.until = buyer, now + HOLD_S
+        return is_free
+
+    def buy(self, buyer, now):
+        self._expire(now)
+        if self.buyer == buyer:
+            self.is_sold = True
+        return self.buyer == buyer
+
+    def _expire(self, now):
+        if now >= self.until and not self.is_sold:
+            self.buyer = None
+
+
+A_BUYER = st.fixed_dictionaries({"buyer": st.sampled_from(["ann", "bob"])})
+
+
+class SeatUnderFaults(ModelMachine):
+    server, model = Seat, OneSeat
+    calls = {"hold": A_BUYER, "buy": A_BUYER}
+    palm_durations = [HOLD_S]
+    palm_tolerance_s = SWEEP_EVERY_S + 60  # a fault can hold up a sweep
+    palm_at_most_once = True
 
 
 class Accounts:
@@ -197,7 +243,8 @@ class QueueUnderFaults(ModelMachine):
 FIXES = {
     LogUnderFaults: FixedLog,
     IdsUnderFaults: FixedIds,
-    ShelfUnderFaults: FixedShelf,
+    LeasesUnderFaults: FixedLeases,
+    SeatUnderFaults: FixedSeat,
     BankUnderFaults: FixedBank,
     OrdersUnderFaults: FixedOrders,
     QueueUnderFaults: FixedQueue,

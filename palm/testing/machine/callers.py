@@ -13,6 +13,7 @@ from palm.client.aclient import AsyncClient
 from palm.core.client.affinity import SELF_ROUTING_KINDS, first_choice
 from palm.errors import ApplicationError, PalmError
 from palm.runtime.user_code.declarations.signatures import Hint
+from palm.sim.history import Interval
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import NoResult, references, resolve
 from palm.testing.machine.history import Call
@@ -27,6 +28,8 @@ class Callers:
         self.history: list[Call] = []
         self.left_out: dict[str, NoResult] = {}
         """Why the calls that lacked an earlier result were not made, by their function."""
+        self.wait_before_next: Interval | None = None
+        """The time that the machine has let pass since the last call."""
         self._definition = definition
         self._sim = sim
         self._server = server
@@ -88,6 +91,7 @@ class Callers:
             return
         kernel = self._sim.cluster.world.kernel
         call.called, call.called_ns = next(self._positions), kernel.now
+        call.wait, self.wait_before_next = self.wait_before_next, None
         self.history.append(call)
         trace = call.called.to_bytes(16)  # tells the injector which runs belong to this call
         call.runs = self._injector.runs[trace, f"{self._server}.{call.function.name}"]

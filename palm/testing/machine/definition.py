@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Mapping
+from datetime import timedelta
+from math import inf
 from typing import Any
 
 from hypothesis.strategies import SearchStrategy
@@ -12,19 +14,23 @@ from palm.errors import BadRequest, HandlerFailed, did_you_mean
 from palm.messaging.remote import RemoteMethod, inspect_method
 from palm.payloads.codecs import encode_value, form_of_value
 from palm.runtime.user_code.declarations.signatures import default_name
-from palm.scenario.fault_names import as_action
+from palm.scenario.fault_names import as_action, as_fault
 from palm.sim.timeline.functions import error_classes_of, full_name_of
+from palm.testing.machine.clock import Clock
 from palm.testing.machine.earlier_results import references
-from palm.testing.machine.history import Call, describe
-from palm.testing.machine.model import check_model
+from palm.testing.machine.history import Call, arguments_of, describe
+from palm.testing.machine.model import Model, check_model, parameters_of_model
 
 FAULTS = ("kill", "pause", "delay", "cut", "jump-clock", "cut-service")
+MAX_DURATION = timedelta(days=3_660)
+"""An example has several waits, and the simulator's time ends after 292 years."""
 
 
 class Definition:
     """The validated attributes of a machine. Raises `BadRequest` for a wrong one.
 
     Attributes:
+        clock: The durations and the tolerance, or None if the machine has no `palm_durations`.
         may_raise: The full names of the exceptions' classes, or the strings that the user has given.
         may_raise_subclasses: The short names of those classes and of their subclasses.
     """
@@ -45,14 +51,22 @@ class Definition:
         self._read_names("faults", machine.faults, dict.fromkeys([*FAULTS, *map(as_action, FAULTS)]))
         self.repeats = self._read_names("repeats", machine.repeats, calls)
         self._delayed = machine.palm_delayed
+        self._model_class = machine.model
+        self.clock = self._read_clock(machine)
+        self._timed = set(filter(self._takes_now, calls)) if self.clock else set()
         classes = machine.may_raise
         classes = [classes] if isinstance(classes, type | str) else classes
         self.may_raise = {kind if isinstance(kind, str) else full_name_of(kind) for kind in classes}
         self.may_raise_subclasses = {name for kind in classes for name in _names_of(kind)}
 
+    def new_model(self) -> Model:
+        return Model(self._model_class, self._timed)
+
     def call(self, client: int, name: str, payload: object) -> Call:
         """Return a call that has not been made yet. Raises `BadRequest` if the server would refuse its payload."""
         call = self.unchecked_call(client, name, payload)
+        if self.clock and "now" in arguments_of(payload):
+            raise self._conflict_of_now(f"calls[{name!r}] generated a payload with the field `now`")
         if sources := [reference.function for reference in references(payload)]:
             self._read_names(f"calls[{name!r}]", sources, self._functions)
         else:
@@ -96,6 +110,40 @@ class Definition:
     def delayed_servers(self, servers: Collection[str]) -> set[str]:
         """Return the names in `palm_delayed`, which must be among those of the running servers."""
         return self._read_names("palm_delayed", self._delayed, servers)
+
+    def _read_clock(self, machine: Any) -> Clock | None:
+        durations = machine.palm_durations
+        if not isinstance(durations, Collection) or isinstance(durations, str | bytes):
+            raise BadRequest(f"{self._name}.palm_durations must be a list, as in [30] or [timedelta(days=30)]")
+        if not durations:
+            return None
+        if "jump-clock" in map(as_fault, machine.faults):
+            raise BadRequest(
+                f"{self._name} has both palm_durations and the fault jump-clock. A model has one `now`, but after a "
+                "jump the instances and services disagree about the time, so test jumps in a machine without durations"
+            )
+        durations_s = {self._read_seconds("palm_durations", duration) for duration in durations}
+        return Clock(tuple(sorted(durations_s)), self._read_seconds("palm_tolerance_s", machine.palm_tolerance_s))
+
+    def _read_seconds(self, attribute: str, value: object) -> float:
+        seconds = value.total_seconds() if isinstance(value, timedelta) else value
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds < inf:
+            raise BadRequest(f"{self._name}.{attribute} has {value!r}, but needs positive seconds or a timedelta")
+        if seconds > MAX_DURATION.total_seconds():
+            raise BadRequest(f"{self._name}.{attribute} has {value!r}, but the limit is {MAX_DURATION.days:,} days")
+        return seconds
+
+    def _takes_now(self, name: str) -> bool:
+        parameters = parameters_of_model(self._model_class, name)
+        if parameters[:1] == ["now"] and not self.unchecked_call(0, name, None).is_rpc:
+            raise self._conflict_of_now(f"model has the method {name}, which gets its payload in the parameter `now`")
+        return "now" in parameters
+
+    def _conflict_of_now(self, finding: str) -> BadRequest:
+        return BadRequest(
+            f"{self._name}.{finding}. That conflicts with the `now` in which palm_durations passes the time to the "
+            "model, so give the payload's value another name"
+        )
 
     def _find_function(self, server: type, name: str) -> RemoteMethod:
         public = [other for other, _ in inspect.getmembers(server, callable) if not other.startswith("_")]

@@ -12,6 +12,7 @@ from palm.errors import ApplicationError, HandlerFailed, PalmError
 from palm.messaging.remote import RemoteMethod
 from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.options import options_of
+from palm.sim.history import Interval
 from palm.sim.timeline.model import Execution, Step
 from palm.sim.user_code.effects import Phase
 from palm.testing.machine.snapshots import LostAnswer
@@ -50,6 +51,7 @@ class Call:
         moments: The opportunities for a fault in its runs, in the order in which a `StepFault` counts them.
         generated: The payload with the placeholders of `result_of`.
         sources: For each of those placeholders, the call whose result has replaced it.
+        wait: The time that the machine let pass, if this is the first call after it.
     """
 
     client: int
@@ -67,6 +69,7 @@ class Call:
     moments: list[tuple[Step, Phase]] = field(default_factory=list)
     generated: Any = None
     sources: list[Call] = field(default_factory=list)
+    wait: Interval | None = None
 
     @property
     def has_result(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from types import MappingProxyType, MethodType
@@ -14,6 +14,8 @@ from palm.core.application_errors import label_of
 from palm.errors import ApplicationError, BadRequest, did_you_mean
 from palm.payloads.codecs import BadPayload, describe_hint
 from palm.runtime.user_code.declarations.introspection import cached_codec
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.testing.isolation.module_source import source_of
 from palm.testing.machine.history import Call, as_line, describe
 from palm.testing.machine.snapshots import LostAnswer, Snapshot
@@ -49,6 +51,13 @@ def check_model(kind: type, functions: Iterable[str]) -> None:
     for name, value in _class_attributes(kind).items():
         if _is_mutable(value):
             raise _shared_attribute_error(kind, name)
+
+
+def parameters_of_model(kind: type, function: str) -> list[str]:
+    """Return the names of a method's parameters, without `self`."""
+    method = getattr(kind, function)
+    is_unbound = inspect.isfunction(method) and not isinstance(inspect.getattr_static(kind, function), staticmethod)
+    return _parameters_of_method(method) if is_unbound else _parameters_of(method)
 
 
 def _class_attributes(kind: type) -> dict[str, object]:
@@ -94,10 +103,12 @@ class Model:
 
     Attributes:
         start: The state of a new model.
-        transitions: Every call that has been applied to a state.
+        transitions: Every call that has been applied to a state, with its time if the method has a parameter `now`.
     """
 
-    def __init__(self, kind: type) -> None:
+    def __init__(self, kind: type, timed: Collection[str] = ()) -> None:
+        """The methods that are named in `timed` get a parameter `now`."""
+        self.timed = timed
         self._kind, self._name = kind, kind.__name__
         try:
             model = kind()
@@ -106,12 +117,14 @@ class Model:
         self._lost = dict[Call, LostAnswer]()
         self._class_state = {name: _snapshot_or_none(value) for name, value in _class_attributes(kind).items()}
         self.start = self._snapshot(model)
-        self.transitions: dict[tuple[Snapshot, Call], Transition] = {}
+        self.transitions: dict[tuple[Snapshot, Call, int], Transition] = {}
 
-    def apply(self, state: Snapshot, call: Call) -> Transition:
-        if (state, call) not in self.transitions:
-            self.transitions[state, call] = self._run(state, call)
-        return self.transitions[state, call]
+    def apply(self, state: Snapshot, call: Call, now_ns: int | None = None) -> Transition:
+        """`now_ns` is the time since the start of the simulation, by default that of the call's start."""
+        key = state, call, call.called_ns if now_ns is None else now_ns
+        if key not in self.transitions:
+            self.transitions[key] = self._run(*key)
+        return self.transitions[key]
 
     def check_determinism(self) -> None:
         """Raise `BadRequest` if a transition is different now, as it is for a model that keeps state in a global."""
@@ -119,8 +132,8 @@ class Model:
             before = self._class_state.get(name)
             if _snapshot_or_none(value) != before and not (before and _is_equal(before.restore(), value)):
                 raise _shared_attribute_error(self._kind, name)
-        for (state, call), first in reversed(self.transitions.items()):
-            again = self._run(state, call)
+        for (state, call, now_ns), first in reversed(self.transitions.items()):
+            again = self._run(state, call, now_ns)
             if (first.state is None) != (again.state is None) or not _predict_alike(first, again):
                 raise BadRequest(
                     f"the model has a bug: {self._name}.{call} gave two different answers in the same state. Keep all "
@@ -132,7 +145,8 @@ class Model:
         transitions = {}
         for state in states:
             with suppress(BadRequest):  # the state may be older than an id in the payload
-                transitions[state] = self._run(state, call)  # not `apply`, whose records affect the verdict
+                # Not `apply`, whose records affect the verdict.
+                transitions[state] = self._run(state, call, call.called_ns)
         changes = sum(transition.state not in (None, state) for state, transition in transitions.items())
         is_unknown = all(transition.state is None for transition in transitions.values())
         needs_answer = is_unknown or _judges(getattr(self.start.restore(), call.function.name), call)
@@ -142,7 +156,7 @@ class Model:
         """Whether any call of this function has changed a state so far."""
         return any(
             call.function.name == function and transition.state not in (None, state)
-            for (state, call), transition in self.transitions.items()
+            for (state, call, _), transition in self.transitions.items()
         )
 
     # The sweep plans with the next three methods. It tries orders that no history has had, so they ignore all errors.
@@ -167,41 +181,41 @@ class Model:
         except BadRequest:
             return None
 
-    def _run(self, state: Snapshot, call: Call) -> Transition:
-        transition = self._call_method(state, call)
-        if transition.state is None and state.lost_answers and self._may_need_lost_answer(state, call):
+    def _run(self, state: Snapshot, call: Call, now_ns: int) -> Transition:
+        transition = self._call_method(state, call, now_ns)
+        if transition.state is None and state.lost_answers and self._may_need_lost_answer(state, call, now_ns):
             return Transition(None, needs_lost_answer=True)
-        if transition.state is not None and self._branches_on_own_answer(state, call, transition.state):
+        if transition.state is not None and self._branches_on_own_answer(state, call, now_ns, transition.state):
             return transition._replace(needs_lost_answer=True)
         return transition
 
-    def _branches_on_own_answer(self, state: Snapshot, call: Call, after: Snapshot) -> bool:
+    def _branches_on_own_answer(self, state: Snapshot, call: Call, now_ns: int, after: Snapshot) -> bool:
         """Whether the call's answer is lost, and might have had another effect, as with `if result == "ok"`."""
         lost = self._lost.get(call)
         if lost is None:
             return False
         earlier_uses, lost._equals_anything = lost._uses, True
         try:
-            other = self._call_method(state, call).state
+            other = self._call_method(state, call, now_ns).state
         finally:
             lost._equals_anything = False
         is_compared = lost._uses > earlier_uses
         return is_compared and (after == state or other not in (None, state, after))
 
-    def _may_need_lost_answer(self, state: Snapshot, call: Call) -> bool:
+    def _may_need_lost_answer(self, state: Snapshot, call: Call, now_ns: int) -> bool:
         """Whether the model might accept the call's answer if it knew the lost answers in its state."""
         # Another function may look one up, by an id for example, which leaves no trace.
         if any(lost._function != call.function.name for lost in state.lost_answers):
-            return not self._rejects_without_lost_answers(state, call)
+            return not self._rejects_without_lost_answers(state, call, now_ns)
         for lost in state.lost_answers:
             lost._equals_anything = True
         try:
-            return self._call_method(state, call).state is not None
+            return self._call_method(state, call, now_ns).state is not None
         finally:
             for lost in state.lost_answers:
                 lost._equals_anything = False
 
-    def _rejects_without_lost_answers(self, state: Snapshot, call: Call) -> bool:
+    def _rejects_without_lost_answers(self, state: Snapshot, call: Call, now_ns: int) -> bool:
         """Whether the model rejects the call's answer without using any attribute that holds a lost answer."""
         model, blank = state.restore(), LostAnswer()
         attributes = getattr(model, "__dict__", {})
@@ -209,16 +223,18 @@ class Model:
         blanked = Snapshot.of(model)
         if [id(lost) for lost in blanked.lost_answers] != [id(blank)]:  # as in a class with slots
             return False
-        transition = self._call_method(blanked, call)
+        transition = self._call_method(blanked, call, now_ns)
         is_clean_rejection = transition.state is None and not transition.needs_lost_answer
         return is_clean_rejection and not blank._uses
 
-    def _call_method(self, state: Snapshot, call: Call) -> Transition:
+    def _call_method(self, state: Snapshot, call: Call, now_ns: int) -> Transition:
         model = state.restore()
         before = self._snapshot(model)  # a copy's pickle can differ from the original's
         method = getattr(model, call.function.name)
         payload = self._snapshot(call.payload).restore()
         arguments, keywords = ((), dict(payload)) if call.is_rpc else ((payload,), {})
+        if call.function.name in self.timed:
+            keywords["now"] = (EPOCH_NS + now_ns) / NANOSECONDS
         judges = _judges(method, call)
         if judges:
             keywords["result"] = (

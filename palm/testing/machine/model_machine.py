@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from functools import wraps
 from math import inf
 from typing import Any, ClassVar, TypeVar
@@ -14,15 +15,16 @@ from hypothesis.stateful import initialize, precondition, rule
 
 from palm.errors import BadRequest
 from palm.scenario.fault_names import as_fault
+from palm.sim.history import Interval
 from palm.sim.kernel import NANOSECONDS
 from palm.testing import notes, rules
 from palm.testing.machine.callers import Callers
+from palm.testing.machine.clock import LEAD_S, TOGETHER_NS, Clock, Instants
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import Result
 from palm.testing.machine.history import Call, PastCall
 from palm.testing.machine.hypothesis_internals import is_abandoned
 from palm.testing.machine.linearizability import TOO_MANY_STEPS, Undecided, Violation, judge_history
-from palm.testing.machine.model import Model
 from palm.testing.machine.model_tally import ModelTally, Passed
 from palm.testing.machine.palm_machine import INDEX, SETTLE_S, PalmMachine, is_built_in
 from palm.testing.machine.planned_calls import PlannedCall, planned_calls
@@ -38,6 +40,7 @@ from palm.testing.machine.search.progress import Progress
 from palm.testing.machine.search.random_examples import rules_of
 from palm.testing.machine.seeds import unmutated_seeds
 from palm.testing.machine.tally import first_fault_ns, real_service_caveats
+from palm.testing.machine.waits import NotIdle, Wait
 from palm.testing.simulate import Simulation
 
 Rule = TypeVar("Rule", bound=Callable[..., Any])
@@ -51,7 +54,10 @@ MAX_PROBED_STATES = 20
 MAX_EMPTY_BUNDLES = 40
 """How many examples may be discarded for an empty bundle before any has begun. Hypothesis gives up after 50."""
 
-_PLANNED_CALLS = st.runner().flatmap(lambda machine: planned_calls(machine.calls, machine._palm_step_fault_kinds()))
+_PLANNED_CALLS = st.runner().flatmap(
+    lambda machine: planned_calls(machine.calls, machine._palm_step_fault_kinds(), is_timed=bool(machine._palm_clock))
+)
+_WAITS = st.runner().flatmap(lambda machine: st.sampled_from(machine._palm_clock.waits_s))
 _CLOSING_CALLS = st.runner().flatmap(lambda machine: st.fixed_dictionaries(dict(machine.calls)))
 
 
@@ -82,6 +88,9 @@ class ModelMachine(PalmMachine):
             PALM never runs one again for the same call.
         palm_delayed: The names of servers that `palm_setup` starts and `server` calls. Their writes are slowed and
             delayed like its own, so that their races show. They are never killed or frozen.
+        palm_durations: The durations after which things expire, as seconds or `timedelta`. If there are any, the
+            examples wait for them, and a model's method with a parameter `now` gets the `time.time()` of its call.
+        palm_tolerance_s: By how many seconds an expiry may be late or early. Defaults to 1, but a sweeper needs more.
         palm_history: For `judge`, all calls in the order of their starts, including the final ones. Each is a named
             tuple of `function`, `payload` and `answer`, which is the result, an `ApplicationError` or a `LostAnswer`.
             Its `has_answer` is False for a `LostAnswer`, and its `has_result` is True only for a result.
@@ -116,6 +125,8 @@ class ModelMachine(PalmMachine):
     palm_sweep: ClassVar[bool] = True
     palm_at_most_once: ClassVar[bool] = False
     palm_delayed: ClassVar[Collection[str]] = ()
+    palm_durations: ClassVar[Collection[float | timedelta]] = ()
+    palm_tolerance_s: ClassVar[float] = 1.0
     palm_history: Sequence[PastCall] = ()
     durable = True  # no model survives the loss of its store
 
@@ -135,12 +146,14 @@ class ModelMachine(PalmMachine):
         super().__init_subclass__(**rest)
         cls.TestCase.settings = settings(cls.TestCase.settings, stateful_step_count=4, report_multiple_bugs=False)
         cls.__tally, cls.__has_shown_failure, cls.__empty_bundles = ModelTally(cls), False, 0
+        _set_wait_rules(cls)
         run_rules = cls.TestCase.runTest
 
         @wraps(run_rules)
         def run_test(case: Any) -> None:
             __tracebackhide__ = True
             Definition(cls)
+            _set_wait_rules(cls)  # a fixture may have changed the durations
             progress = Progress(cls.__name__)
             try:
                 if _own_steps(cls):
@@ -157,8 +170,11 @@ class ModelMachine(PalmMachine):
     def __init__(self) -> None:
         super().__init__()
         self.__definition = Definition(type(self))
-        self.__model = Model(self.model)
+        self._palm_clock: Clock | None = self.__definition.clock
+        self.__model = self.__definition.new_model()
         self.__callers: Callers | None = None
+        self.__waited_until_ns = 0
+        self.__recovered_at_ns = -1
 
     def palm_setup(self, sim: Simulation) -> Any:
         """Create the server's databases and services, as for `PalmMachine`.
@@ -254,6 +270,52 @@ class ModelMachine(PalmMachine):
         self._sim.inject("jump-clock", who=self._name(index), by=seconds)
         self._step()
 
+    def palm_wait(self, seconds: float, delayed_writes: Mapping[str, int] | None = None) -> None:
+        """Internal: the Hypothesis rule that waits for the open calls, and then lets time pass.
+
+        Args:
+            seconds: The time since the end of the last call or wait.
+            delayed_writes: For some instances, the position of one of their next writes. The wait continues until one
+                of those is delayed, or else until an expiry that is imminent must have happened.
+        """
+        sim, callers, clock = self._sim, self.__callers, self._palm_clock
+        assert callers is not None, "rules run after `begin`"
+        if clock is None:
+            raise BadRequest(f"these steps wait for an expiry, but {type(self).__name__} has no palm_durations")
+        self.__finish_calls(sim, callers)
+        began_ns = max([self.__waited_until_ns, *(call.ended_ns for call in callers.history)])
+        until_ns = began_ns + round(seconds * NANOSECONDS)
+        callers.disconnect()  # their heartbeats would be most of the cost of the wait
+        self.__outlast_faults(sim, until_ns)
+        wait = Wait(sim, type(self).__name__)
+        try:
+            wait.run(until_ns)
+            if delayed_writes is not None:
+                self.__wait_for_write(wait, delayed_writes, until_ns + round((LEAD_S + clock.margin_s) * NANOSECONDS))
+        except NotIdle:
+            self.__callers = None  # the final wait would only repeat this one
+            raise
+        self.__waited_until_ns = sim.cluster.world.kernel.now
+        earlier = callers.wait_before_next
+        callers.wait_before_next = Interval(earlier.start if earlier else began_ns, self.__waited_until_ns)
+
+    def __outlast_faults(self, sim: Simulation, until_ns: int) -> None:
+        """Failure detection does not advance during a skip, so it must be complete before the first."""
+        last_fault_ns = next((step.at_ns for step in reversed(sim.timeline.steps) if step.is_fault), -1)
+        if last_fault_ns > self.__recovered_at_ns:
+            recovered_ns = round((sim.now + self._palm_seconds_until_thaw(sim) + SETTLE_S) * NANOSECONDS)
+            sim.idle_time.run(min(until_ns, recovered_ns))
+            if recovered_ns <= until_ns:
+                self.__recovered_at_ns = recovered_ns
+
+    def __wait_for_write(self, wait: Wait, positions: Mapping[str, int], until_ns: int) -> None:
+        injector = self._palm_injector
+        earlier_faults = len(injector.injected)
+        injector.delay_writes(positions)
+        wait.run(until_ns, lambda: len(injector.injected) > earlier_faults)
+        wait.run(self._sim.cluster.world.kernel.now + TOGETHER_NS)
+        injector.delay_writes(None)
+
     # -- the end of an example ----------------------------------------------------------------------------------------
 
     def teardown(self) -> None:
@@ -276,15 +338,16 @@ class ModelMachine(PalmMachine):
         if self.__callers is None or is_abandoned():
             return
         callers, steps_ended_s = self.__callers, sim.now
-        sim.idle_time.run(round((sim.now + LAST_FAULTS_S) * NANOSECONDS), lambda: callers.is_idle)
-        self._palm_undo_faults(sim)
-        callers.wait()
+        self.__finish_calls(sim, callers)
         self.__check(sim, callers.history)  # a failure that is already there needs no closing calls
         self._palm_injector.cancel_pending()
         if first_fault_ns(sim.timeline) < inf:
             self.__recover(sim, callers)
-        callers.start([(call, None) for call in self.__closing_calls(callers)], self.palm_headers)
-        callers.wait()
+        closing = self.__closing_calls(callers)
+        self.__make_closing_calls(callers, closing)
+        if clock := self._palm_clock:  # data that has lost its expiry looks right until then
+            self.palm_wait(clock.durations_s[-1] + clock.margin_s)
+            self.__make_closing_calls(callers, closing)
         undecided = self.__check(sim, callers.history)
         self.palm_history = [call.as_past_call() for call in callers.history]
         try:
@@ -292,12 +355,17 @@ class ModelMachine(PalmMachine):
         except AssertionError as error:
             error.add_note(describe_history(callers.history, sim.timeline))
             raise
-        caveats = _caveats(sim, self._palm_injector.undelayed_writers())
+        caveats, writes = _caveats(sim, self._palm_injector.undelayed_writers()), self._palm_injector.watched_writes
         self._palm_passed = Passed(
-            callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, caveats
+            callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, caveats, writes
         )
         if not self._palm_is_searched:
             self.__count(self._palm_passed)
+
+    def __finish_calls(self, sim: Simulation, callers: Callers) -> None:
+        sim.idle_time.run(round((sim.now + LAST_FAULTS_S) * NANOSECONDS), lambda: callers.is_idle)
+        self._palm_undo_faults(sim)
+        callers.wait()
 
     def __recover(self, sim: Simulation, callers: Callers) -> None:
         """End all faults, including those of the user's own rules, and let the interrupted functions finish."""
@@ -313,15 +381,22 @@ class ModelMachine(PalmMachine):
         sim.idle_time.run(round((sim.now + MAX_FINISH_S) * NANOSECONDS), lambda: not sim.timeline.running)
         callers.disconnect()  # their heartbeats would be most of the cost of the wait
         sim.run(SETTLE_S)  # a dead instance's lock may have to expire
+        self.__recovered_at_ns = sim.cluster.world.kernel.now
 
     def __closing_calls(self, callers: Callers) -> list[Call]:
-        """Reads go first, because a write could erase the damage. Each call is repeated, to reach every instance."""
+        """Reads go first, because a write could erase the damage."""
         reached = [transition.state for transition in self.__model.transitions.values() if transition.state]
         states = list(dict.fromkeys([self.__model.start, *reached]))[-MAX_PROBED_STATES:]
-        possible = filter(callers.fill_in_results, self.__closing)
-        ordered = sorted(possible, key=lambda call: self.__model.write_rank(call, states))
-        indexes = range(len(self.names))
-        return [replace(call, is_closing=True, instance=index) for call in ordered for index in indexes]
+        possible = list(filter(callers.fill_in_results, self.__closing))
+        for call in possible:
+            call.called_ns = self._sim.cluster.world.kernel.now
+        return sorted(possible, key=lambda call: self.__model.write_rank(call, states))
+
+    def __make_closing_calls(self, callers: Callers, closing: list[Call]) -> None:
+        """Each call is repeated, to reach every instance."""
+        calls = [replace(call, is_closing=True, instance=index) for call in closing for index in range(len(self.names))]
+        callers.start([(call, None) for call in calls], self.palm_headers)
+        callers.wait()
 
     def __check(self, sim: Simulation, history: list[Call]) -> Undecided | None:
         __tracebackhide__ = True
@@ -338,7 +413,8 @@ class ModelMachine(PalmMachine):
             if down := sim.cluster.failed_starts():
                 raise AssertionError(describe_failed_start(down[0], call, history, sim.timeline))
             raise AssertionError(describe_error(call, history, sim.timeline))
-        verdict = judge_history(self.__model, history, self.__definition.repeats)
+        instants = self._palm_clock and Instants(self._palm_clock, history, self._palm_injector.fault_intervals())
+        verdict = judge_history(self.__model, history, self.__definition.repeats, instants)
         if not isinstance(verdict, Violation):
             return TOO_MANY_STEPS if sim.timeline.is_full else verdict
         if self.repeats and sim.timeline.is_full:  # some runs were not recorded
@@ -361,6 +437,20 @@ class ModelMachine(PalmMachine):
     @classmethod
     def _palm_warn_if_weak(cls) -> None:
         cls.__tally.warn_if_weak()
+
+
+def _set_wait_rules(machine: type[ModelMachine]) -> None:
+    """Make `palm_wait` a rule only if there are durations. Even a disabled rule would change the other examples."""
+    names = "palm_wait", "_palm_second_wait", "_palm_third_wait"  # as many chances as `make_calls` has
+    if machine.palm_durations:
+        for name in names:
+            setattr(machine, name, _WAIT_RULE)
+    elif machine.palm_wait is _WAIT_RULE:  # a base class has durations
+        for name in names:
+            setattr(machine, name, ModelMachine.palm_wait)
+
+
+_WAIT_RULE = rule(seconds=_WAITS)(ModelMachine.palm_wait)
 
 
 def _own_steps(machine: type[ModelMachine]) -> list[str]:

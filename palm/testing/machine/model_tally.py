@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from palm.sim.timeline.model import Timeline
+from palm.sim.timeline.model import Step, Timeline
 from palm.testing import notes
 from palm.testing.machine.earlier_results import NoField, NoResult
 from palm.testing.machine.history import Call, describe
@@ -25,6 +25,7 @@ class Passed(NamedTuple):
         steps_ended_s: The simulated time after the last step, and before the final calls.
         left_out: Why calls were not made, by the name of their function.
         caveats: The findings that make the pass mean less, by topic.
+        watched_writes: The writes among which a wait's `delayed_writes` chooses, by their instance.
     """
 
     history: list[Call]
@@ -34,6 +35,7 @@ class Passed(NamedTuple):
     steps_ended_s: float
     left_out: dict[str, NoResult]
     caveats: dict[str, str]
+    watched_writes: Mapping[str, list[Step]]
 
 
 @dataclass(slots=True)

@@ -15,20 +15,25 @@ PlannedCall = tuple[int, str, Any, StepFault | None]
 CLIENTS = 3
 MAX_CALLS_WITH_FAULTS, MAX_CALLS_WITHOUT_FAULTS = 4, 10
 """The limits for one client in one step. Calls without faults are cheap, and a race needs many pairs of them."""
+MAX_TIMED_CALLS_WITH_FAULTS, MAX_TIMED_CALLS_WITHOUT_FAULTS = 3, 6
+"""The limits for a model with a clock. Each time that it stores triples the cost of refuting a history."""
 
 _HAS_FAULTS = st.sampled_from([False, True, True])
 """Whether a step's calls get their faults. An exception of a function fails an example only before its first fault."""
 
 
 def planned_calls(
-    payloads: Mapping[str, st.SearchStrategy[Any]], fault_kinds: Collection[str]
+    payloads: Mapping[str, st.SearchStrategy[Any]], fault_kinds: Collection[str], *, is_timed: bool = False
 ) -> st.SearchStrategy[list[PlannedCall]]:
     faults = st.none() | step_faults(fault_kinds)
     call = st.one_of([st.tuples(st.just(name), payload, faults) for name, payload in payloads.items()])
 
     # Both kinds of step generate faults, so that shrinking can turn one into the other and keep its calls.
     def step(has_faults: bool) -> st.SearchStrategy[list[PlannedCall]]:
-        max_size = MAX_CALLS_WITH_FAULTS if has_faults and fault_kinds else MAX_CALLS_WITHOUT_FAULTS
+        if has_faults and fault_kinds:
+            max_size = MAX_TIMED_CALLS_WITH_FAULTS if is_timed else MAX_CALLS_WITH_FAULTS
+        else:
+            max_size = MAX_TIMED_CALLS_WITHOUT_FAULTS if is_timed else MAX_CALLS_WITHOUT_FAULTS
         first_client = st.lists(call, min_size=1, max_size=max_size)
         other_clients = [st.lists(call, max_size=max_size)] * (CLIENTS - 1)
         return st.builds(_plan, st.tuples(first_client, *other_clients), st.just(has_faults))

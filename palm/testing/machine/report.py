@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from palm.errors import HandlerFailed
 from palm.sim.cluster import SimInstance
+from palm.sim.history import Interval
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.explain import explain
 from palm.sim.timeline.model import Timeline
@@ -17,6 +19,9 @@ from palm.testing.machine.linearizability import Violation
 from palm.testing.machine.short_values import ShortValues
 
 MAX_ROWS = 30
+"""A history with waits gets twice as many, because it has the final calls twice."""
+MAX_PLAIN_S = 1000
+"""After a wait, a table that reaches this time shows days, hours and minutes."""
 
 
 class _Row(NamedTuple):
@@ -40,6 +45,11 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
             "The usual fix is to save `self.message.id` and the answer in the same atomic write as the change.\n"
             f"If a second effect is acceptable, add `repeats = {{{names}}}` to the machine."
         )
+    if violation.is_matter_of_time:
+        lines.append(
+            "An earlier or later expiry would explain the history. If a task or a sweeper does the expiring, "
+            "`palm_tolerance_s` must cover its delay, also after a fault."
+        )
     report = _report(lines, call, history, timeline)
     if violation.repeated:
         report += "\nIf losing the call is better than repeating it, give the function the option `at_most_once=True`."
@@ -61,9 +71,9 @@ def describe_failed_start(instance: SimInstance, call: Call, history: Sequence[C
 
 def describe_history(history: Sequence[Call], timeline: Timeline) -> str:
     """Return the table for a failure of `judge`, which has no wrong call."""
-    rows = _rows(None, history, timeline)
-    more = [f"          ({len(rows) - MAX_ROWS} later rows)"] if len(rows) > MAX_ROWS else []
-    return "\n".join(["", *_table(rows[:MAX_ROWS]), *more, ""])
+    rows, limit = _rows(None, history, timeline), _max_rows(history)
+    more = [f"          ({len(rows) - limit} later rows)"] if len(rows) > limit else []
+    return "\n".join(["", *_table(rows[:limit], history), *more, ""])
 
 
 def show_first_failure(machine: str, error: BaseException) -> None:
@@ -75,14 +85,25 @@ def _has_fault(timeline: Timeline) -> bool:
     return any(step.is_fault for step in timeline.steps)
 
 
+def _has_waits(history: Sequence[Call]) -> bool:
+    return any(call.wait for call in history)
+
+
+def _max_rows(history: Sequence[Call]) -> int:
+    return 2 * MAX_ROWS if _has_waits(history) else MAX_ROWS
+
+
 def _report(finding: list[str], culprit: Call, history: Sequence[Call], timeline: Timeline) -> str:
-    return "\n".join([*finding, "", *_table(_rows(culprit, history, timeline)), "", *explain(timeline).summary])
+    table = _table(_rows(culprit, history, timeline), history)
+    return "\n".join([*finding, "", *table, "", *explain(timeline).summary])
 
 
 def _rows(culprit: Call | None, history: Sequence[Call], timeline: Timeline) -> list[_Row]:
-    """Return the starts and ends of calls, and the faults, up to the culprit's end."""
+    """Return the starts and ends of calls, the waits and the faults, up to the culprit's end."""
     rows, last, short = [], None, ShortValues(history)
     for call in history:
+        if call.wait is not None:
+            rows.append(_Row(call.wait.start, inf, None, f"*** a wait of {_describe_wait(call.wait)}"))
         rows.append(_Row(call.called_ns, call.called, call.client, short.call(call)))
         if call.error is None:
             answer = short.answer(call)
@@ -102,15 +123,40 @@ def _rows(culprit: Call | None, history: Sequence[Call], timeline: Timeline) -> 
     return rows if last is None else rows[: rows.index(last) + 1]
 
 
-def _table(rows: list[_Row]) -> list[str]:
-    omitted, rows = rows[:-MAX_ROWS], rows[-MAX_ROWS:]
+def _describe_wait(wait: Interval) -> str:
+    """Return a text such as `30 d 1 min 2.5 s`."""
+    days, hours, minutes, seconds = _split(round(wait.end - wait.start, -8))
+    parts = [(days, "d"), (hours, "h"), (minutes, "min"), (seconds, "s")]
+    return " ".join(f"{count:g} {unit}" for count, unit in parts if count) or "0 s"
+
+
+def _time_of_day(at_ns: int) -> str:
+    days, hours, minutes, seconds = _split(round(at_ns, -6))
+    return f"{f'{days} d ' if days else ''}{hours}:{minutes:02}:{seconds:06.3f}"
+
+
+def _split(duration_ns: int) -> tuple[int, int, int, float]:
+    minutes, rest_ns = divmod(duration_ns, 60 * NANOSECONDS)
+    hours, minutes = divmod(minutes, 60)
+    return *divmod(hours, 24), minutes, rest_ns / NANOSECONDS
+
+
+def _table(rows: list[_Row], history: Sequence[Call]) -> list[str]:
+    limit = _max_rows(history)
+    omitted, rows = rows[:-limit], rows[-limit:]
+    times = [f"{row.at_ns / NANOSECONDS:.3f}" for row in rows]
+    if _has_waits(history) and any(row.at_ns >= MAX_PLAIN_S * NANOSECONDS for row in rows):
+        times = [_time_of_day(row.at_ns) for row in rows]
+    time_width = max([8, *map(len, times)])
     clients = sorted({row.client for row in rows if row.client is not None})
     heading, indents = "", dict[int | None, int]({None: 0})
     for client in clients:
         indents[client] = len(heading)
         width = max(len(row.text) for row in rows if row.client == client)
         heading += f"client {client}".ljust(width) + "  "
-    lines = [f"    time  {heading}".rstrip()]
+    lines = [f"{'time':>{time_width}}  {heading}".rstrip()]
     if omitted:
         lines.append(f"          ({len(omitted)} earlier rows)")
-    return lines + [f"{row.at_ns / NANOSECONDS:8.3f}  {' ' * indents[row.client]}{row.text}" for row in rows]
+    for time, row in zip(times, rows, strict=True):
+        lines.append(f"{time:>{time_width}}  {' ' * indents[row.client]}{row.text}")
+    return lines

@@ -7,7 +7,7 @@ waits for a number of steps, and then uses `explore`'s injector.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
 
@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.scenario.fault_names import as_fault
+from palm.sim.history import Interval
 from palm.sim.timeline.model import CALL, RETURN, START, STORE, STORE_NOT_READY, Execution, Step
 from palm.sim.user_code.effects import Delay, Effect, Fault, Phase
 from palm.testing.faults import has_last_replica
@@ -22,6 +23,7 @@ from palm.testing.injection.descriptions import describe_faults
 from palm.testing.injection.injector import Injector, Limits
 from palm.testing.injection.plan import Plan, Point, faults_at
 from palm.testing.injection.redelivery import changes_data
+from palm.testing.machine.clock import ACROSS_S
 from palm.testing.simulate import CLIENT_HOST, Simulation
 
 StepFault = tuple[str, float, int] | tuple[str, float, int, int]
@@ -83,6 +85,7 @@ class StepInjector(Injector):
         moments: The opportunities that a `StepFault` counts, by the trace id of their message.
         delayed_servers: The other servers whose writes are slowed and delayed too. They get no other fault.
         slows_writes: Whether each function's first writes take `SLOW_WRITE_NS`, which does not count as a fault.
+        watched_writes: The writes of tasks and threads since `delay_writes`, by their instance.
     """
 
     def __init__(self, sim: Simulation, instances: Collection[str]) -> None:
@@ -91,6 +94,8 @@ class StepInjector(Injector):
         self.moments = defaultdict[bytes, list[tuple[Step, Phase]]](list)
         self.delayed_servers: Collection[str] = ()
         self.slows_writes = False
+        self.watched_writes = defaultdict[str, list[Step]](list)
+        self._delayed_writes: Mapping[str, int] | None = None
         self._slowed_writes = Counter[Execution]()
         self._instances = instances
         self._tested_servers = {name.partition("[")[0] for name in instances}
@@ -105,11 +110,24 @@ class StepInjector(Injector):
         """
         self._pending[trace] = _Pending(as_fault(fault[0]), *fault[1:])
 
+    def delay_writes(self, positions: Mapping[str, int] | None) -> None:
+        """Count the writes of each instance from now on, and delay those at these positions. None ends that."""
+        self._delayed_writes = positions
+        if positions is not None:
+            self.watched_writes.clear()
+
     def cancel_pending(self) -> None:
         self._pending.clear()
 
     def describe_injected(self) -> None:
         describe_faults(self.injected, self._sim.timeline)
+
+    def fault_intervals(self) -> list[Interval]:
+        """Return when the faults were active, including those of rules."""
+        scripted = [fault for faults in self._sim.script.intervals().values() for fault in faults]
+        # An action without an end, such as a restart, seems to last until now.
+        ended = [fault for fault in scripted if fault.end < self._kernel.now]
+        return ended + [Interval(fault.event.at_ns, fault.until_ns) for fault in self.injected]
 
     def undelayed_writers(self) -> set[str]:
         """Return the servers that have written on behalf of a call, and whose writes get no delays."""
@@ -124,6 +142,8 @@ class StepInjector(Injector):
         return True
 
     def _on_step(self, step: Step, phase: Phase, effect: Effect) -> Fault | None:
+        if self._delayed_writes is not None and phase == "before" and self._is_delayed(step, self._delayed_writes):
+            return self._inject_pending(_Pending("delay", ACROSS_S, 0), step, phase, effect)
         if step.execution is None:
             return None
         if step.instance not in self._instances:
@@ -147,6 +167,15 @@ class StepInjector(Injector):
             self._cut(step, fault)
             return None
         return self._inject_pending(fault, step, phase, effect)
+
+    def _is_delayed(self, step: Step, positions: Mapping[str, int]) -> bool:
+        """Count the step if it is a write of the user's code, and return whether it has one of the positions."""
+        may_get_delays = step.instance in self._instances or step.server in self.delayed_servers
+        if not may_get_delays or step.is_journal or not changes_data(step):
+            return False
+        writes = self.watched_writes[step.instance]
+        writes.append(step)
+        return positions.get(step.instance) == len(writes) - 1
 
     def _on_step_of_other_server(self, step: Step, phase: Phase, effect: Effect) -> Fault | None:
         assert step.execution is not None, "a function is running"

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import combinations_with_replacement
 from random import Random
 from typing import Any, NamedTuple
@@ -71,8 +70,7 @@ class ConflictFinder:
     """Searches the states that one machine's examples have reached. It uses only payloads that fit into any example."""
 
     def __init__(self, machine: Machine, planner: FaultPlanner) -> None:
-        self._model_class = machine.model
-        self._create_call = partial(Definition(machine).unchecked_call, 0)
+        self._definition = Definition(machine)
         self._planner = planner
         self._random = Random(0)
         self._model_calls_left = FIRST_MODEL_CALLS
@@ -92,8 +90,8 @@ class ConflictFinder:
             if self._model_calls_left <= 0:
                 return
             self._seen_states.add(key)
-            model = Model(self._model_class)  # the example's own would take these calls for part of its history
-            self._search(CallSequence(earlier, model, payloads))
+            model = self._definition.new_model()  # the example's own would take these calls for part of its history
+            self._search(CallSequence(earlier, model, payloads, clock=self._definition.clock))
             self._model_calls_left -= _cost_of(model)
 
     def races(self) -> list[CallSequence]:
@@ -143,7 +141,8 @@ class ConflictFinder:
     def _moves(self, earlier: CallSequence, state: Snapshot) -> Iterator[_Move]:
         for function, known in self._planner.free_payloads.items():
             for payload in self._candidates(function, known, earlier) if function in self._writers else ():
-                call = self._create_call(function, payload)
+                call = self._definition.unchecked_call(0, function, payload)
+                call.called_ns = call.ended_ns = earlier.calls[-1].ended_ns if earlier.calls else 0
                 with suppress(NoResult):
                     resolve(call, earlier.calls)
                     if _succeeds(earlier.model, state, call):
@@ -169,8 +168,8 @@ class ConflictFinder:
 
 
 def _cost_of(model: Model) -> int:
-    sizes = {call: len(key_of(call.payload)) for call in {call for _, call in model.transitions}}
-    return sum(1 + (len(state.data) + sizes[call]) // BYTES_PER_CALL for state, call in model.transitions)
+    sizes = {call: len(key_of(call.payload)) for call in {call for _, call, _ in model.transitions}}
+    return sum(1 + (len(state.data) + sizes[call]) // BYTES_PER_CALL for state, call, _ in model.transitions)
 
 
 def _succeeds(model: Model, state: Snapshot, call: Call) -> bool:

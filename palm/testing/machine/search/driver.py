@@ -31,6 +31,7 @@ from palm.testing.machine.search.steps import (
     run_steps,
 )
 from palm.testing.machine.search.sweep import FAULT_KINDS, Sweep
+from palm.testing.machine.waits import NotIdle
 from palm.testing.recorder import Recording
 
 
@@ -94,7 +95,7 @@ class Search:
             __tracebackhide__ = True
             outcome = run_steps(state, steps)
             if isinstance(outcome, Failure):
-                if not failures and Phase.shrink in settings().phases:
+                if not failures and Phase.shrink in settings().phases and not isinstance(outcome.error, NotIdle):
                     show_first_failure(self._machine.__name__, outcome.error)
                 failures[:] = [outcome]
                 raise outcome.error
@@ -135,6 +136,8 @@ class Search:
 
     def _report(self, first: Failure) -> NoReturn:
         __tracebackhide__ = True
+        if isinstance(first.error, NotIdle):
+            raise first.error
         failure = first
         self._save(first)  # the user may interrupt shrinking
         if self._can_replay and Phase.shrink in self._options.phases:

@@ -20,7 +20,7 @@ from palm.testing.machine.planned_calls import PlannedCall
 from palm.testing.machine.search.paths import CallSequence, evident_writes, stack_of, writes_of
 from palm.testing.machine.search.related_calls import RelatedCalls
 from palm.testing.machine.search.samples import MAX_CHARACTERS, Samples, uuids_in
-from palm.testing.machine.search.steps import Machine, Step, payloads_in
+from palm.testing.machine.search.steps import WAIT, Machine, Step, payloads_in
 from palm.testing.machine.step_faults import StepFault
 
 PAUSE_S = 8
@@ -97,26 +97,26 @@ class FaultPlanner:
         return call.is_closing and call.function.name not in self.free_payloads
 
     def probe(self, sequence: CallSequence) -> list[Step]:
-        return [_begin(sequence.planned, self._related_calls(sequence).closing)]
+        return steps_of(sequence, self.related_calls(sequence).closing)
 
     def faults(self, sequence: CallSequence, now_s: float, *, has_new_outline: bool) -> Iterator[PlannedFault]:
         """Yield each fault for the last call of a probe, whose first step ended at `now_s`."""
-        target, related = sequence.calls[-1], self._related_calls(sequence)
+        target, related = sequence.calls[-1], self.related_calls(sequence)
         rivals, successors = self._other_calls(sequence, related)
         after_kill = self._calls_after_kill(target, sequence.planned[-1], successors)
-        begin = partial(_begin_with_fault, sequence, related.closing)
+        with_fault = partial(steps_of, sequence, related.closing)
         for write in _lasting_writes(target):
             place, extra = function_place_of(write.step), self._extra_rank(target, write, has_new_outline)
             kinds = self._kinds if _is_in_tested_server(write.step, target) else self._kinds & {"delay"}
             kill, pause = ("kill", 0, write.after), ("pause", PAUSE_S, write.before)
             if "kill" in kinds:
-                yield PlannedFault(KILL + extra, [begin(kill)], place)
+                yield PlannedFault(KILL + extra, with_fault(kill), place)
                 for rank, call in after_kill:
-                    yield PlannedFault(rank + extra, [begin(kill, call)], place)
+                    yield PlannedFault(rank + extra, with_fault(kill, call), place)
             if "pause" in kinds:
-                yield PlannedFault(PAUSE + extra, [begin(pause)], place)
+                yield PlannedFault(PAUSE + extra, with_fault(pause), place)
                 for call in successors:
-                    yield PlannedFault(LATE_WRITE + extra, [begin(pause, call)], place)
+                    yield PlannedFault(LATE_WRITE + extra, with_fault(pause, call), place)
             if "delay" in kinds:
                 for rank, call in rivals:
                     steps = self._race(sequence, related.closing, write.before, call, now_s)
@@ -126,7 +126,7 @@ class FaultPlanner:
 
     def races(self, sequence: CallSequence, rival: PlannedCall, now_s: float) -> Iterator[PlannedFault]:
         """Yield only the delays during which this call is made."""
-        closing = self._related_calls(sequence).closing
+        closing = self.related_calls(sequence).closing
         for write in _lasting_writes(sequence.calls[-1]):
             rank = CONFLICTING_DELAY if write.is_in_first_round else SECOND_ROUND + CONFLICTING_DELAY
             yield PlannedFault(rank, self._race(sequence, closing, write.before, rival, now_s))
@@ -143,37 +143,38 @@ class FaultPlanner:
         self, sequence: CallSequence, closing: dict[str, Any], position: int, rival: PlannedCall, now_s: float
     ) -> list[Step]:
         write, _ = sequence.calls[-1].moments[position]
-        wait, delay_s = self._overlap(write.at_ns / NANOSECONDS - now_s)
-        return [
-            _begin_with_fault(sequence, closing, ("delay", delay_s, position)),
-            *wait,
-            ("make_calls", {"calls": [rival]}),
-        ]
+        wait, delay_s = self.overlap(write.at_ns / NANOSECONDS - now_s)
+        return [*steps_of(sequence, closing, ("delay", delay_s, position)), *wait, make_calls(rival)]
 
-    def _overlap(self, due_in_s: float) -> tuple[list[Step], float]:
+    def overlap(self, due_in_s: float) -> tuple[list[Step], float]:
         """Return the steps that wait until a write is due, and a delay of that write which outlasts them."""
         if due_in_s < 0:
             return [], max(DELAY_S, ceil(MIN_OVERLAP_S - due_in_s))
         step_s = self._machine.step_s
         if is_built_in(self._machine.advance) or not step_s:
             return [("advance", {"seconds": ceil(due_in_s * 10) / 10})], DELAY_S
-        return [("make_calls", {"calls": []})] * ceil(due_in_s / step_s), max(DELAY_S, MIN_OVERLAP_S + step_s)
+        return [make_calls()] * ceil(due_in_s / step_s), max(DELAY_S, MIN_OVERLAP_S + step_s)
 
     def _other_calls(
         self, sequence: CallSequence, related: RelatedCalls
     ) -> tuple[list[tuple[int, PlannedCall]], list[PlannedCall]]:
         """Return the ranked calls that another client makes during the last call, and those that follow it."""
         rivals, successors = list[tuple[int, PlannedCall]](), list[PlannedCall]()
-        for name, closing in related.closing.items():
-            payloads = self._payloads(name, sequence)
-            if name not in self.free_payloads:
-                payloads = [payload for payload in payloads if not is_same_draw(payload, closing)]
+        for name in related.closing:
+            payloads = self.spare_payloads(name, sequence, related)
             if not payloads and "delay" in self._kinds:
                 self.without_rival.add(name)
             for payload, conflicts in related.rivals(name, payloads):
                 rivals.append((CONFLICTING_DELAY if conflicts else OTHER_DELAY, (1, name, payload, None)))
             successors += [(0, name, payload, None) for payload in related.successors(name, payloads)]
         return rivals, successors
+
+    def spare_payloads(self, function: str, sequence: CallSequence, related: RelatedCalls) -> list[Any]:
+        """Return the payloads that another call can have, beside the sequence and the final calls."""
+        payloads = self._payloads(function, sequence)
+        if function in self.free_payloads:
+            return payloads
+        return [payload for payload in payloads if not is_same_draw(payload, related.closing[function])]
 
     def _calls_after_kill(
         self, target: Call, retry: PlannedCall, successors: list[PlannedCall]
@@ -184,7 +185,7 @@ class FaultPlanner:
         retries = [(RETRY, retry)] if target.function.name in self.free_payloads else []
         return retries + [(WRITE_AFTER_KILL, call) for call in successors if repr(call) != repr(retry)]
 
-    def _related_calls(self, sequence: CallSequence) -> RelatedCalls:
+    def related_calls(self, sequence: CallSequence) -> RelatedCalls:
         # Each function has a final call, if need be with the payload of the example's own final call.
         final = dict(reversed(sequence.payloads))
         payloads = {name: self._payloads(name, sequence) or [final[name]] for name in self._machine.calls}
@@ -217,13 +218,22 @@ def with_distinct_ids(steps: list[Step], samples: Mapping[str, Samples]) -> list
     return steps
 
 
-def _begin(calls: list[PlannedCall], closing: dict[str, Any]) -> Step:
-    return "begin", {"seed": 0, "calls": calls, "closing": closing}
-
-
-def _begin_with_fault(sequence: CallSequence, closing: dict[str, Any], fault: StepFault, *later: PlannedCall) -> Step:
+def steps_of(
+    sequence: CallSequence, closing: dict[str, Any], fault: StepFault | None = None, *later: PlannedCall
+) -> list[Step]:
+    """Return the steps of a sequence whose last call has the fault, and is followed by the `later` ones."""
     *earlier, (client, function, payload, _) = sequence.planned
-    return _begin([*earlier, (client, function, payload, fault), *later], closing)
+    steps: list[Step] = [("begin", {"seed": 0, "calls": [], "closing": closing})]
+    waits_s = sequence.waits_s
+    for index, call in enumerate([*earlier, (client, function, payload, fault), *later]):
+        if index in waits_s:
+            steps += (WAIT, {"seconds": waits_s[index]}), make_calls()
+        steps[-1][1]["calls"].append(call)
+    return steps
+
+
+def make_calls(*calls: PlannedCall) -> Step:
+    return "make_calls", {"calls": list(calls)}
 
 
 def _positions(call: Call) -> dict[tuple[TimelineStep, str], int]:

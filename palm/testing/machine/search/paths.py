@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import accumulate, takewhile
+from itertools import accumulate, pairwise, takewhile
 from math import inf
 from typing import Any, NamedTuple
 
+from palm.sim.kernel import NANOSECONDS
 from palm.sim.places import Place, command_of, is_lasting_write, may_write, place_of
 from palm.sim.timeline.model import STORE_NOT_READY, Step, Timeline
 from palm.sim.timeline.targets import is_transaction_control
 from palm.sim.user_code.effects import SQL_KINDS
+from palm.testing.machine.clock import Clock, rounded
 from palm.testing.machine.earlier_results import pinned
 from palm.testing.machine.history import Call, describe, key_of
 from palm.testing.machine.model import Model
@@ -47,6 +49,7 @@ class CallSequence(NamedTuple):
         payloads: All the payloads of the random example that the calls come from.
         rivals: The call, if any, that races the last one.
         is_doubtful: Whether the last call may have taken its path only because another overlapped it.
+        clock: The machine's clock. With one, the calls keep the long pauses between them.
     """
 
     calls: list[Call]
@@ -54,6 +57,7 @@ class CallSequence(NamedTuple):
     payloads: list[tuple[str, Any]]
     rivals: tuple[Call, ...] = ()
     is_doubtful: bool = False
+    clock: Clock | None = None
 
     @property
     def planned(self) -> list[PlannedCall]:
@@ -62,11 +66,25 @@ class CallSequence(NamedTuple):
         ]
 
     @property
+    def waits_s(self) -> dict[int, float]:
+        """The waits before the calls, by their index. A path may need something to have expired."""
+        if self.clock is None:
+            return {}
+        gaps_s = ((later.called_ns - call.ended_ns) / NANOSECONDS for call, later in pairwise(self.calls))
+        shortest_s = self.clock.durations_s[0] / 2
+        return {index: rounded(gap_s) for index, gap_s in enumerate(gaps_s, 1) if gap_s >= shortest_s}
+
+    @property
+    def key(self) -> str:
+        """A text that is equal for sequences with the same steps."""
+        return repr((self.planned, self.waits_s))
+
+    @property
     def cost(self) -> tuple[bool, int]:
         """A sequence without overlaps, redeliveries and errors is the likeliest to reach its path again."""
         made = (call for call in self.calls if call.called)  # and not only proposed by the model
         is_disturbed = any(len(call.runs) != 1 or call.error for call in made)
-        return self.is_doubtful or is_disturbed, len(self.calls)
+        return self.is_doubtful or is_disturbed, len(self.calls) + len(self.waits_s)
 
     def is_better_than(self, other: CallSequence | None) -> bool:
         """Among equal sequences, the shortest payloads are the likeliest to share arguments with other calls."""

@@ -69,10 +69,15 @@ class RelatedCalls:
         may_write = self._model.state_after(self._after, best) != self._after or self._model.has_written(function)
         return [pinned(best, self._calls)] if may_write else []
 
+    def followers(self, function: str, payloads: Iterable[Any]) -> list[Call]:
+        """Return calls that could follow the target, the most similar first."""
+        return self._candidates(function, payloads, self._calls)
+
     def _candidates(self, function: str, payloads: Iterable[Any], history: Sequence[Call]) -> list[Call]:
         distinct: dict[frozenset[object], Call] = {}
         for payload in payloads:
             call = self._create_call(function, payload)
+            call.called_ns = self._target.called_ns
             with suppress(NoResult):
                 resolve(call, history)
                 distinct.setdefault(frozenset(self._arguments_of(call)), call)

@@ -16,6 +16,7 @@ from typing import Any
 
 from hypothesis.database import ExampleDatabase
 
+from palm.testing.machine.definition import Definition
 from palm.testing.machine.history import key_of
 from palm.testing.machine.search.random_examples import rules_of
 from palm.testing.machine.search.samples import Samples
@@ -29,7 +30,10 @@ class SavedSteps:
         self._database = database
         self._samples = samples
         names = [f"{kind.__module__}.{kind.__qualname__}" for kind in (machine, machine.server)]
-        self._key = _digest("palm steps 1", names, sorted(machine.faults), list(rules_of(machine)), sorted(samples))
+        options = [sorted(machine.faults), list(rules_of(machine)), sorted(samples)]
+        if clock := Definition(machine).clock:  # the waits depend on it
+            options.append([repr(clock)])
+        self._key = _digest("palm steps 1", names, *options)
         self._strategies = _digest(machine.calls, [(list(one.payloads), one.is_free) for one in samples.values()])
 
     def load(self) -> list[Step] | None:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from palm.testing.machine.history import arguments_of, key_of
 from palm.testing.machine.planned_calls import CLIENTS
 from palm.testing.machine.search.samples import Samples
-from palm.testing.machine.search.steps import Failure, Replay, Step, payloads_in
+from palm.testing.machine.search.steps import WAIT, Failure, Replay, Step, payloads_in
 from palm.testing.machine.step_faults import LAST_OPPORTUNITY, StepFault
 
 MAX_RUNS = 400
@@ -75,7 +75,13 @@ class _Example:
         return replace(self, items=self.items[:start] + self.items[end:])
 
     def without_faults(self) -> _Example:
-        return replace(self, items=[call._replace(fault=None) for call in self.calls.values()])
+        items: list[_Call | Step] = []
+        for item in self.items:
+            if isinstance(item, _Call):
+                items.append(item._replace(fault=None))
+            elif item[0] == WAIT:
+                items.append((WAIT, {"seconds": item[1]["seconds"]}))
+        return replace(self, items=items)
 
     def with_payload(self, function: str, old: str, new: object) -> _Example:
         """Replace each payload of a function whose key is `old`."""

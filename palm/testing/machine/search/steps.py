@@ -24,6 +24,7 @@ Machine = Any
 
 Step = tuple[str, dict[str, Any]]
 """The name of a rule, and its arguments. The first step is `begin`."""
+WAIT = "palm_wait"
 
 
 class Failure(NamedTuple):

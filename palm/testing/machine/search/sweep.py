@@ -5,7 +5,8 @@ takes the fewest calls that lead to each path through a function, and runs them 
 of the writes. That run is a probe. It then runs the calls again with each fault.
 
 The shortest way to a sale has all seats free, and no race there can oversell. So the sweep also takes the calls up to
-each one that has caused a refusal, and lets the two calls race. Last come the races that the model has proposed.
+each one that has caused a refusal, and lets the two calls race. Last come the races that the model has proposed,
+and for a model with a clock, the runs around each expiry.
 
 docs/internals/searches.md defines the terms.
 """
@@ -22,6 +23,7 @@ from palm.testing.machine.history import Call, key_of
 from palm.testing.machine.model_tally import Passed
 from palm.testing.machine.search.conflicts import ConflictFinder
 from palm.testing.machine.search.coverage import PlaceCoverage
+from palm.testing.machine.search.expiries import ExpirySweep
 from palm.testing.machine.search.fault_plans import (
     KILL,
     KNOWN_WRITE,
@@ -79,6 +81,8 @@ class Sweep:
         self._planner = FaultPlanner(machine, samples)
         self._conflicts = ConflictFinder(machine, self._planner)
         self._kinds = machine._palm_step_fault_kinds()
+        clock = self._definition.clock
+        self._expiries = clock and ExpirySweep(clock, machine, self._planner, self._run)
         self._examples = self._runs = self._undecided = 0
         self._sequences: dict[_Goal, CallSequence] = {}
         """The shortest sequence for each goal that has not been probed yet."""
@@ -104,8 +108,11 @@ class Sweep:
             self._conflicts.learn(paths, payloads, self._writers_in(example))
 
     def run(self) -> Failure | None:
-        """Try the faults and then the races, until one fails or no runs are left."""
-        return self._try_faults() or self._try_races()
+        """Try the faults, the races and the expiries, until one fails or no runs are left."""
+        failure = self._try_faults() or self._try_races()
+        if failure is None and self._expiries is not None:
+            return self._expiries.run(self._max_runs)
+        return failure
 
     def summary(self) -> str:
         parts = [f"the sweep tried {self.tried:,} of {plural(self.planned, 'fault')} at commits and sends"]
@@ -118,8 +125,10 @@ class Sweep:
             parts.append(f"it also tried {self.raced:,} of {plural(len(self._races), 'race')} that the model proposed")
         if self._are_races_left:
             parts[-1] += ", and a higher max_examples would try more"
-        if self._undecided:
-            parts.append(f"the model could not decide {self._undecided:,} of its histories")
+        if self._expiries is not None:
+            parts.append(self._expiries.summary())
+        if undecided := self._undecided + (self._expiries.undecided if self._expiries else 0):
+            parts.append(f"the model could not decide {undecided:,} of its histories")
         if names := ", ".join(sorted(self._planner.without_rival)):
             parts.append(f"some delays lacked a call of {names}, whose payloads cannot be mixed between examples")
         return "; ".join(parts)
@@ -190,18 +199,18 @@ class Sweep:
     ) -> None:
         self._coverage.add_writes(step for call in example.history for step in writes_of(call))
         self._coverage.add_writes(writes_beside_calls(example.history, example.timeline))
-        model, writers = example.model, self._writers_in(example)
+        model, writers, clock = example.model, self._writers_in(example), self._definition.clock
         for path, calls in paths:
             last = calls[-1]
             if path.places and self._has_own_outcome(last):
-                self._offer_path(path, CallSequence(calls, model, payloads), example)
+                self._offer_path(path, CallSequence(calls, model, payloads, clock=clock), example)
             is_refused = path.function in writers and not path.changes_model and last.error is None
             if not (is_refused and "delay" in self._kinds and len(calls) <= MAX_CALLS_BEFORE_A_RACE):
                 continue
             if cause := cause_of_refusal(calls, model):
                 has_same_payload = key_of(cause[-1].payload) == key_of(last.payload)
                 refusal = _Refusal(cause[-1].function.name, path.function, path.refusal, has_same_payload)
-                self._offer(refusal, CallSequence(cause, model, payloads, (last,)))
+                self._offer(refusal, CallSequence(cause, model, payloads, (last,), clock=clock))
 
     def _offer_path(self, path: Path, sequence: CallSequence, example: Passed) -> None:
         """The first round tries the shortest sequence, whose state a bug may need. The second tries the surest."""
@@ -228,7 +237,7 @@ class Sweep:
         for sequence in sequences:
             if goal in self._done or self._runs == self._max_runs:
                 return None
-            is_new = repr(sequence.planned) not in self._probes
+            is_new = sequence.key not in self._probes
             probe = self._probe(sequence)
             if isinstance(probe, Failure):
                 return probe
@@ -248,7 +257,7 @@ class Sweep:
         self._sequences.pop(goal, None)
 
     def _probe(self, sequence: CallSequence) -> Outcome:
-        key = repr(sequence.planned)
+        key = sequence.key
         if key not in self._probes:
             outcome = self._run(self._planner.probe(sequence))
             if isinstance(outcome, Failure):
@@ -261,6 +270,8 @@ class Sweep:
         if probe is None or len(calls) < len(sequence.calls) or not self._has_own_outcome(calls[-1]):
             return []
         probed = sequence._replace(calls=calls, model=probe.model)
+        if self._expiries is not None:
+            self._expiries.learn(probed)
         if sequence.rivals:
             [rival] = sequence.rivals
             planned = 1, rival.function.name, pinned(rival, sequence.calls[:-1]), None

@@ -1,0 +1,404 @@
+"""A `ModelMachine` with `palm_durations`: the values of `now`, the waits, and the sweep around expiries."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from datetime import timedelta
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+from hypothesis.database import InMemoryExampleDatabase
+
+import palm
+from palm.errors import BadRequest
+from palm.testing import ModelMachine
+from palm.testing.machine.search import driver
+from palm.testing.machine.search.random_examples import rules_of
+from tests.support.examples import sampled
+from tests.testing.machine import timed_servers as servers
+from tests.testing.machine.test_model_machine import KvUnderFaults, generate, machine_with, run
+from tests.testing.machine.test_search import captured as captured
+from tests.testing.machine.test_search import code_of, failure_of, search, sweep_after
+
+
+def variant(machine, **attributes):
+    return type("Machine", (machine,), {"__module__": __name__, **attributes})
+
+
+def call(name, payload=None, fault=None, client=0):
+    return client, name, payload or {}, fault
+
+
+def wait(seconds):
+    return lambda state: state.palm_wait(seconds)
+
+
+def calls(*planned):
+    return lambda state: state.make_calls(planned)
+
+
+class Flag(servers.OnRedis):
+    """A key on Redis that lasts for `ttl_s`."""
+
+    ttl_s = 30
+
+    @palm.rpc
+    def set(self) -> None:
+        self.redis.set("flag", "", px=round(self.ttl_s * 1000))
+
+    @palm.rpc
+    def is_set(self) -> bool:
+        return bool(self.redis.exists("flag"))
+
+
+class Until:
+    until = 0
+
+    def set(self, now):
+        self.until = now + 30
+
+    def is_set(self, now):
+        return now < self.until
+
+
+class FlagMachine(ModelMachine):
+    server, model = Flag, Until
+    calls = {"set": servers.NOTHING, "is_set": servers.NOTHING}
+    palm_durations, palm_at_most_once = [30], True
+
+    def palm_setup(self, sim):
+        sim.redis("redis://cache")
+
+
+FLAG_CLOSING = {"set": {}, "is_set": {}}
+
+
+def run_flag(first, *steps, ttl_s=30, **attributes):
+    machine = variant(FlagMachine, server=type("Flag", (Flag,), {"ttl_s": ttl_s}), **attributes)
+    return run(machine, first, *steps, closing=FLAG_CLOSING)
+
+
+# -- the values of `now` ----------------------------------------------------------------------------------------------
+
+A_FAULT = st.tuples(st.sampled_from(["delay", "pause", "kill", "cut"]), st.sampled_from([4, 8, 35]), st.integers(0, 3))
+A_FAULT |= st.tuples(st.just("cut-service"), st.sampled_from([8, 35]), st.integers(0, 3), st.just(0))
+
+
+@settings(max_examples=25, deadline=None)
+@given(fault=A_FAULT, waits=st.lists(st.floats(0, 40), min_size=1, max_size=3))
+def test_correct_ttl_passes_whenever_the_request_arrives_and_is_read(fault, waits):
+    reads = [step for seconds in waits for step in (wait(seconds), calls(call("is_set")))]
+    state = run_flag([call("set", fault=fault)], *reads)
+    assert state._palm_passed.undecided is None
+
+
+@pytest.mark.parametrize(
+    ("ttl_s", "read_after_s", "tolerance_s", "passes"),
+    [(30.9, 30.7, 1, True), (29.1, 29.3, 1, True), (31.5, 31.3, 1, False), (28.5, 28.7, 1, False), (34, 33, 5, True)],
+)
+def test_tolerance_excuses_a_late_or_early_expiry(ttl_s, read_after_s, tolerance_s, passes):
+    steps = [call("set")], wait(read_after_s), calls(call("is_set"))
+    if passes:
+        state = run_flag(*steps, ttl_s=ttl_s, palm_tolerance_s=tolerance_s)
+        assert state.palm_history[1].answer is (ttl_s > 30)
+    else:
+        with pytest.raises(AssertionError, match="An earlier or later expiry would explain the history"):
+            run_flag(*steps, ttl_s=ttl_s, palm_tolerance_s=tolerance_s)
+
+
+def test_clock_may_be_read_in_the_middle_of_a_long_wait():
+    class Slow(Flag):
+        @palm.rpc
+        def set(self) -> None:
+            time.sleep(5)
+            until = time.time() + 30
+            time.sleep(5)
+            self.redis.set("flag", "", pxat=round(until * 1000))
+
+    reads = wait(23), calls(call("is_set")), wait(4), calls(call("is_set"))
+    state = run(variant(FlagMachine, server=Slow), [call("set")], *reads, closing=FLAG_CLOSING)
+    assert [one.answer for one in state.palm_history[1:3]] == [True, False]
+
+
+def test_lost_call_cannot_explain_a_key_that_never_expires():
+    class TwoSteps(Flag):
+        @palm.rpc
+        def set(self) -> None:
+            if self.redis.setnx("flag", ""):
+                self.redis.expire("flag", 30)
+
+    class UntilFirst(Until):
+        def set(self, now):
+            if not self.is_set(now):
+                super().set(now)
+
+    machine = variant(FlagMachine, server=TwoSteps, model=UntilFirst)
+    run(machine, [call("set")], closing=FLAG_CLOSING)
+    with pytest.raises(AssertionError, match=r"is_set\(\) gave True"):
+        run(machine, [call("set", fault=("kill", 0, 2))], closing=FLAG_CLOSING)
+
+
+@pytest.mark.parametrize("fault", [None, ("pause", 2, 0), ("delay", 4, 1)])
+def test_model_can_predict_a_time_exactly(fault):
+    class Stamps(servers.OnRedis):
+        @palm.rpc
+        def set(self) -> None:
+            self.redis.ping()
+            self.redis.set("until", time.time() + 30)
+
+        @palm.rpc
+        def until(self) -> float:
+            return float(self.redis.get("until") or 0)
+
+    class Stamp:
+        value = 0
+
+        def set(self, now):
+            self.value = now + 30
+
+        def until(self):
+            return self.value
+
+    machine = variant(FlagMachine, server=Stamps, model=Stamp, calls=dict.fromkeys(["set", "until"], servers.NOTHING))
+    state = run(machine, [call("set", fault=fault), call("until")], closing={"set": {}, "until": {}})
+    assert state.palm_history[1].answer > 1e9 and state._palm_passed.undecided is None
+
+
+def test_now_can_go_back_between_calls():
+    """The first hit reads its clock in one window, and counts after two hits in the next."""
+    steps = wait(38), calls(call("hit", "a", ("delay", 4, 1))), lambda state: state.advance(2)
+    state = run(servers.WindowMachine, [], *steps, calls(*[call("hit", "a", client=1)] * 2), closing={"hit": "b"})
+    assert [one.answer for one in state.palm_history[:3]] == [True] * 3
+
+
+def test_history_that_is_too_large_to_refute_is_undecided():
+    class Lenient:
+        def hit(self, user: str) -> bool:
+            self.hits = getattr(self, "hits", 0) + 1
+            return self.hits != 15
+
+    class Log:
+        def __init__(self):
+            self.times = []
+
+        def hit(self, user, now):
+            self.times.append(now)
+            return True
+
+    machine = variant(servers.WindowMachine, server=Lenient, model=Log)
+    assert "too large" in run(machine, [call("hit", "a")] * 15, closing={"hit": "a"})._palm_passed.undecided.reason
+
+
+# -- the definition ---------------------------------------------------------------------------------------------------
+
+
+def test_without_durations_now_is_an_ordinary_parameter():
+    class Echo:
+        @palm.rpc
+        def echo(self, now: int) -> int:
+            return now
+
+        @palm.rpc
+        def default(self) -> int:
+            return 7
+
+    class Model:
+        def echo(self, now):
+            return now
+
+        def default(self, now=7):
+            return now
+
+    strategies = {"echo": st.just({"now": 3}), "default": servers.NOTHING}
+    untimed = variant(FlagMachine, server=Echo, model=Model, calls=strategies, palm_durations=())
+    state = run(untimed, [], closing={"echo": {"now": 3}, "default": {}})
+    assert sorted(one.answer for one in state.palm_history) == [3, 3, 7, 7]
+    assert list(rules_of(untimed)) == list(rules_of(KvUnderFaults))
+    with pytest.raises(BadRequest, match=r"calls\['echo'\] generated a payload with the field `now`. That conflicts"):
+        run(variant(untimed, palm_durations=[30]), [], closing={"echo": {"now": 3}})
+
+
+class PayloadInNow:
+    def hit(self, now): ...
+
+
+@pytest.mark.parametrize(
+    ("attributes", "message"),
+    [
+        ({"palm_durations": 30}, "must be a list"),
+        ({"palm_durations": timedelta(days=1)}, "must be a list"),
+        ({"palm_durations": ["30s"]}, "has '30s', but needs positive seconds"),
+        ({"palm_durations": [0]}, "has 0, but needs positive seconds"),
+        ({"palm_durations": [10**12]}, "the limit is 3,660 days"),
+        ({"palm_tolerance_s": -1}, "palm_tolerance_s has -1"),
+        ({"faults": ["kill", "jump-clock"]}, "A model has one `now`"),
+        ({"model": PayloadInNow}, "gets its payload in the parameter `now`"),
+    ],
+)
+def test_mistake_is_named(attributes, message):
+    with pytest.raises(BadRequest, match=message):
+        search(variant(servers.WindowMachine, **attributes))
+
+
+def test_pasted_wait_needs_durations():
+    with pytest.raises(BadRequest, match="has no palm_durations"):
+        run(machine_with(), [], wait(5))
+
+
+# -- waits ------------------------------------------------------------------------------------------------------------
+
+PLAN_CLOSING = {"begin": {}, "pay": {}}
+
+
+def test_thirty_days_cost_few_more_events_than_a_minute():
+    def events(duration_s):
+        state = run(machine_with(palm_durations=[duration_s]), [])
+        assert state._palm_passed.history[-1].called_ns > duration_s * 1e9
+        return state.client.process.sim.cluster.world.kernel.events
+
+    assert events(30 * 86_400) < 1.2 * events(60)
+
+
+class Polls(servers.Plans):
+    def on_start(self):
+        threading.Thread(target=self._poll, daemon=True).start()
+
+    def _poll(self):
+        while True:
+            time.sleep(0.01)
+
+
+class PollsInATask(servers.Plans):
+    async def on_start(self):
+        self.poller = asyncio.create_task(self._poll())
+
+    async def _poll(self):
+        while True:
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("server", [Polls, PollsInATask])
+def test_busy_thread_is_named_without_shrinking(server, monkeypatch):
+    monkeypatch.setattr(driver, "shrink", pytest.fail)
+    line = server._poll.__code__.co_firstlineno + 2
+    with pytest.raises(
+        BadRequest, match=rf"waits at test_clock.py:{line} woke more than 1,000 times.*shorter duration"
+    ):
+        search(variant(servers.TaskMachine, server=server), max_examples=2)
+    run(variant(servers.TaskMachine, server=server, palm_durations=[5], palm_tolerance_s=1), [], closing=PLAN_CLOSING)
+
+
+def test_busy_schedule_is_named(monkeypatch):
+    monkeypatch.setattr("palm.testing.machine.waits.MAX_WAKE_UPS", 5)
+
+    def palm_setup(self, sim):
+        sim.client().every("0 * * * *", "nightly_plans.sweep", {}, name="sweep")
+
+    with pytest.raises(BadRequest, match=r"nightly_plans\.sweep woke more than 5 times"):
+        run(variant(servers.ScheduleMachine, palm_setup=palm_setup), [], closing=PLAN_CLOSING)
+
+
+def test_function_that_never_ends_is_named(monkeypatch):
+    monkeypatch.setattr("palm.testing.machine.waits.MAX_BUSY_S", 60)
+
+    class Sleeps(servers.Plans):
+        def begin(self) -> None:
+            self.enqueue(type(self).end, {"trial": ""}, id="only")
+
+        def end(self, trial: str) -> None:
+            time.sleep(servers.TRIAL_S)
+
+    machine = variant(servers.TaskMachine, server=Sleeps, calls={"begin": servers.NOTHING}, repeats=())
+    with pytest.raises(BadRequest, match=r"sleeps\.end, which is still running on sleeps\[\d\], kept the cluster busy"):
+        run(machine, [], closing={"begin": {}})
+
+
+@pytest.mark.parametrize("fault", ["crash", "freeze", "cut"])
+def test_task_is_on_time_after_a_fault_before_the_wait(fault):
+    arguments = {"crash": {}, "freeze": {"seconds": 20}, "cut": {"link": "{} <-> registry"}}[fault]
+    faults = [lambda state, index=index: getattr(state, fault)(index, **arguments) for index in (0, 1)]
+    machine = variant(servers.TaskMachine, palm_tolerance_s=1)
+    state = run(machine, [call("begin")], *faults, wait(servers.TRIAL_S + 3), closing=PLAN_CLOSING)
+    [end] = [one for one in state._palm_passed.timeline.executions if one.function == "plans.end"][:1]
+    assert end.began_ns / 1e9 == pytest.approx(servers.TRIAL_S, abs=1)
+
+
+# -- the search -------------------------------------------------------------------------------------------------------
+
+FIRST_CALLS = {
+    servers.SqlMachine: ([("acquire", {"owner": "ann"})], {"acquire": {"owner": "ann"}, "holder": {}}),
+    servers.CodeMachine: ([("send", {"code": "1"})], {"send": {"code": "1"}, "verify": {"code": "1"}}),
+    servers.TaskMachine: ([("begin", {})], PLAN_CLOSING),
+    servers.ScheduleMachine: ([("begin", {})], PLAN_CLOSING),
+    servers.BucketMachine: ([("hit", "a")] * 3, {"hit": "b"}),
+}
+
+
+@pytest.mark.parametrize("machine", sampled(FIRST_CALLS, [servers.CodeMachine, servers.BucketMachine]))
+def test_sweep_finds_a_bug_at_an_expiry(machine):
+    first, closing = FIRST_CALLS[machine]
+    buggy = variant(machine, server=servers.BUGS[machine], faults=["delay"])
+    failure = sweep_after(buggy, first, closing, runs=60).run()
+    assert "which no order of the calls explains" in str(failure.error)
+    assert "palm_wait" in dict(failure.steps)
+
+
+def test_sweep_races_on_a_path_that_needs_an_expiry():
+    class TakesOver(palm.RegisteredServer):
+        @palm.rpc
+        def acquire(self, owner: str) -> bool:
+            lease = f"{owner} {time.time() + 30}".encode()
+            if self.store.put_if_absent("lease", lease):
+                return True
+            if is_free := float(self.store.get("lease").split()[1]) <= time.time():
+                self.store.put("lease", lease)
+            return is_free
+
+    class Lease(servers.Lease):
+        def acquire(self, owner, now):
+            return self.holder(now) is None and super().acquire(owner, now)
+
+    attributes = {"calls": {"acquire": servers.AN_OWNER}, "faults": ["delay"], "repeats": ()}
+    machine = variant(servers.LeaseMachine, server=TakesOver, model=Lease, **attributes)
+    failure = sweep_after(machine, [], {"acquire": {"owner": "ann"}}).run()
+    assert [name for name, _ in failure.steps][:3] == ["begin", "palm_wait", "make_calls"]
+    assert failure.steps[1][1]["seconds"] == 33
+
+
+@pytest.mark.short
+def test_failure_is_shrunk_shown_saved_and_can_be_pasted(monkeypatch):
+    machine = variant(servers.TaskMachine, server=servers.EndsAPaidPlan, faults=["delay"])
+    options = {"max_examples": 8, "derandomize": False, "database": InMemoryExampleDatabase()}
+    error = failure_of(machine, **options)
+    table = str(error).split("\n\n")[1].splitlines()
+    assert any(row.lstrip().startswith("0:00:00.") and "*** a wait of 30 d" in row for row in table)
+    assert table[-1].startswith("30 d 0:00:") and table[-1].endswith("<== WRONG")
+    assert len(code_of(error).splitlines()) == 5
+    with pytest.raises(AssertionError) as pasted:
+        exec(code_of(error), {"Machine": machine})
+    assert str(pasted.value) == str(error)
+    assert str(failure_of(machine, **options, phases=[Phase.reuse])) == str(error)
+
+
+def test_machine_with_its_own_rules_waits_too():
+    with pytest.raises(AssertionError, match="gave True"):
+        generate(variant(servers.TokenMachine, server=servers.ChecksInMilliseconds), examples=10)
+
+
+def test_judge_sees_the_final_calls_twice():
+    seen = []
+    run_flag([], judge=lambda self, sent, results: seen.extend(self.palm_history))
+    assert [(one.function, one.answer) for one in seen] == ([("is_set", False)] * 2 + [("set", None)] * 2) * 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("machine", servers.BUGS)
+def test_correct_server_passes_and_its_bug_fails(machine):
+    summary = search(variant(machine), max_examples=30, database=None)
+    assert "around expiries" in summary and "too large" not in summary
+    buggy = variant(machine, server=servers.BUGS[machine])
+    assert "no order of the calls" in str(failure_of(buggy, max_examples=100, phases=[Phase.generate]))
