@@ -59,6 +59,10 @@ has ended. A few may fail only because Hypothesis begins with empty payloads.
 """
 
 PACKAGE = "palm.testing.machine"
+_PREFIXED_OPTIONS = {
+    *("palm_setup", "palm_strict", "palm_packages", "palm_headers"),
+    *("palm_sweep", "palm_at_most_once", "palm_delayed", "palm_durations", "palm_tolerance_s"),
+}
 INDEX = st.integers(0, 63)
 SECONDS = st.sampled_from([0.1, 1.0, 5.0, 20.0])
 LINKS = st.sampled_from(["client -> {}", "{} -> client", "{} <-> registry"])
@@ -212,6 +216,7 @@ class PalmMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
+        _note_options_without_prefix(type(self))
         self.sim: Simulation | None = None
         self.sent: list[rules.Sent] = []
         self.cuts: list[Rule] = []
@@ -464,6 +469,19 @@ class PalmMachine(RuleBasedStateMachine):
 def is_built_in(method: object) -> bool:
     """Whether a method is PALM's own, and has not been removed or replaced."""
     return getattr(method, "__module__", "").startswith(PACKAGE)
+
+
+def _note_options_without_prefix(machine: type[PalmMachine]) -> None:
+    """Only the older options lack the prefix. Such a name may also be the machine's own, so this is not a warning."""
+    built_in = [base for base in machine.__mro__ if base.__module__.startswith(PACKAGE)]
+    own = {
+        name: value for base in reversed(machine.__mro__) if base not in built_in for name, value in vars(base).items()
+    }
+    for option in (name for base in built_in for name in vars(base) if name in _PREFIXED_OPTIONS):
+        name = option.removeprefix("palm_")
+        is_method = inspect.isroutine(own.get(name)) and name != "setup"
+        if name in own and option not in own and not is_method:
+            notes.add_note(f"{machine.__name__} sets `{name}`, which PALM ignores: the option is `{option}`")
 
 
 @cache

@@ -458,3 +458,22 @@ def test_pytest_shows_the_first_failure_at_once_and_steps_that_repeat_it(tmp_pat
     (tmp_path / "test_again.py").write_text(regression)
     again = command(tmp_path, "pytest test_again.py")
     assert "add() gave 1, which no order" in again.stdout and "is shrinking" not in again.stderr, again.stdout
+
+
+@pytest.mark.parametrize(
+    ("attributes", "option"),
+    [
+        ({"at_most_once": True}, "palm_at_most_once"),
+        ({"durations": [30]}, "palm_durations"),
+        ({"packages": {"limits"}}, "palm_packages"),
+        ({"setup": lambda self, sim: None}, "palm_setup"),
+        ({"sweep": lambda self: None}, None),
+        ({"headers": {"user": "ann"}, "palm_headers": {"user": "ann"}}, None),
+    ],
+)
+def test_summary_names_an_option_without_its_prefix(attributes, option):
+    notes.take_notes()
+    with warnings.catch_warnings(action="error"):
+        run(machine_with(**attributes), [])
+    named = [note.rpartition(" ")[2] for note in notes.take_notes() if "PALM ignores" in note]
+    assert named == ([f"`{option}`"] if option else [])
