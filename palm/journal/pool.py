@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Callable, Iterator, Protocol, Sequence, TypeVar, cast
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from palm.errors import JournalError
 from palm.journal.connection_limits import advice_for, reached_limit
@@ -86,8 +86,8 @@ class PooledJournal:
         self.url = database.url
         self.dialect = database.dialect
         self._database = database
-        self._connections = WeakValueDictionary[int, Connection]()
-        """The connections for transactions, whether idle or in use."""
+        self._connections = set[ref[Connection]]()
+        """The connections for transactions, whether idle or in use. A `WeakSet` cannot be copied thread-safely."""
         self._migrations = migrations
         self._is_migrated = not migrates
         self._may_lack_connection = False
@@ -168,7 +168,7 @@ class PooledJournal:
 
     def postgres_sessions(self) -> list[PostgresSession]:
         """Return the connections of a PostgreSQL journal, including those that other threads are using."""
-        connections = [reference() for reference in self._connections.valuerefs()]  # a copy, so it is thread-safe
+        connections = [reference() for reference in self._connections.copy()]
         return cast("list[PostgresSession]", list(filter(None, connections)))  # the caller has checked the dialect
 
     def close(self) -> None:
@@ -217,7 +217,7 @@ class PooledJournal:
                 connection, is_new = self._idle[os.getpid()].pop(), False
             except LookupError:
                 connection, is_new = self._connect(), True
-                self._connections[id(connection)] = connection
+                self._connections.add(ref(connection, self._connections.discard))
             try:
                 return connection, begin(connection)
             except JournalError as error:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import pickle
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -182,3 +184,11 @@ def test_gateway_marks_its_counts_as_stale_and_the_journal_as_down_until_it_answ
             assert (metric(locked), metric(locked._replace(silent_s=3600))) == ("1", "0")
         live = view_when(lambda view: not view.silent_s)
     assert metric(live) == "1" and not live.as_dict()["is_journal_stale"]
+
+
+def test_pool_forgets_its_closed_connections_and_can_be_pickled_before_its_first(url: str) -> None:
+    with closing(pickle.loads(pickle.dumps(open_journal(url)))) as journal:
+        journal.read([("SELECT 1", ())])
+        assert len(journal.postgres_sessions()) == 1
+    gc.collect()
+    assert not journal._connections
