@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Callable, NamedTuple
 
@@ -70,6 +71,7 @@ class ProbeServer:
         self._get_state = get_state
         self._listening: asyncio.Server | None = None
         self._keeper: asyncio.Task[None] | None = None
+        self._is_closed = threading.Event()
         self._created_path = ""
         self._has_warned = False
 
@@ -85,6 +87,7 @@ class ProbeServer:
         self._keeper = asyncio.create_task(self._keep_socket(), name="keep the health socket")
 
     def close(self) -> None:
+        self._is_closed.set()
         if self._keeper is not None:
             self._keeper.cancel()
         if self._listening is not None:
@@ -95,10 +98,20 @@ class ProbeServer:
     async def _keep_socket(self) -> None:
         import asyncio
 
+        is_missing = asyncio.Event()
+        arguments = asyncio.get_running_loop(), is_missing
+        threading.Thread(target=self._watch_path, args=arguments, name="palm-health-socket", daemon=True).start()
         while True:
-            await asyncio.sleep(SOCKET_CHECK_INTERVAL_S)
+            await is_missing.wait()
+            await self._listen()
+            is_missing.clear()
+
+    def _watch_path(self, loop: asyncio.AbstractEventLoop, is_missing: asyncio.Event) -> None:
+        """This has its own thread, because a `TMPDIR` on a stalled network file system must not stop the heartbeats."""
+        while not self._is_closed.wait(SOCKET_CHECK_INTERVAL_S):
             if not os.path.exists(self._created_path):
-                await self._listen()
+                with suppress(RuntimeError):  # the loop has closed meanwhile
+                    loop.call_soon_threadsafe(is_missing.set)
 
     async def _listen(self) -> None:
         import asyncio
