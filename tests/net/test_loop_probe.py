@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
+import uvloop
 
 from palm.net.threads import loop_probe
 from palm.net.threads.executor import ThreadExecutor
@@ -18,6 +19,7 @@ from tests.support.aio import in_loop
 @pytest.fixture(autouse=True)
 def checks_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop_probe, "CHECK_INTERVAL_S", 3600)
+    monkeypatch.setattr(loop_probe, "REST_INTERVAL_S", 7200)
 
 
 @asynccontextmanager
@@ -29,7 +31,10 @@ async def blocked_executor() -> AsyncIterator[tuple[ThreadExecutor, threading.Ev
         has_begun.set()
         release.wait()
 
-    executor.execute_async(export, [None], lambda *_: None)
+    async def wrapper(item: None) -> None:
+        await export(item)
+
+    executor.execute_async(wrapper, [None], lambda *_: None)
     try:
         await asyncio.to_thread(has_begun.wait)
         yield executor, release
@@ -38,9 +43,11 @@ async def blocked_executor() -> AsyncIterator[tuple[ThreadExecutor, threading.Ev
         assert await executor.aclose(30)
 
 
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @in_loop
-async def test_loop_is_blocked_from_the_fourth_missed_check_until_it_turns() -> None:
+async def test_loop_is_blocked_from_the_fourth_missed_check_until_it_turns(new_loop, monkeypatch) -> None:
     """A pause of the whole process delays only one check, however long it is."""
+    monkeypatch.setattr(asyncio, "new_event_loop", new_loop)
     async with blocked_executor() as (executor, release):
         watch, has_turned = executor.loop_watch, asyncio.Event()
         for _ in range(1 + loop_probe.MISSED_CHECKS):
@@ -80,3 +87,27 @@ async def test_missed_checks_do_not_add_up_across_turns() -> None:
         for _ in range(loop_probe.MISSED_CHECKS):
             watch._check()
             assert watch.blocked_ns() == 0
+
+
+@in_loop
+async def test_checks_rest_only_while_the_loop_has_no_tasks() -> None:
+    async def rests_after_quiet_checks() -> bool:
+        for _ in range(2 * loop_probe.QUIET_CHECKS):
+            has_turned = asyncio.Event()
+            watch._check()
+            watch.call_after_turn(has_turned.set)
+            await has_turned.wait()
+        return watch._rest is not None
+
+    async def leave_task_behind(_: None) -> None:
+        leftovers.append(asyncio.create_task(asyncio.Event().wait()))
+
+    async with blocked_executor() as (executor, release):
+        watch, leftovers = executor.loop_watch, []
+        release.set()
+        assert await rests_after_quiet_checks()
+        executor.execute_async(leave_task_behind, [None], lambda *_: None)
+        assert watch._rest is None
+        assert not await rests_after_quiet_checks()
+        leftovers[0].get_loop().call_soon_threadsafe(leftovers[0].cancel)
+        assert await rests_after_quiet_checks()

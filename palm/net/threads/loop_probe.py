@@ -20,6 +20,12 @@ whole process, as by SIGSTOP or a call that holds the GIL, counts as only one.
 
 CHECK_INTERVAL_S = BLOCKED_LOOP_NS / MISSED_CHECKS / 1e9
 
+QUIET_CHECKS = 8
+"""After this many answered probes without new work, the checks rest if the loop has no tasks."""
+
+REST_INTERVAL_S = 2.0
+"""The usual interval would double the CPU time of an idle server. A timer or a thread can still start blocking code."""
+
 
 class LoopProbe:
     """Implements `palm.ports.host.LoopWatch` by queueing a callback on the watched loop a few times a second.
@@ -37,6 +43,9 @@ class LoopProbe:
         self._sent_at: int | None = None
         """When the unanswered probe was queued, if there is one. The watched loop's thread clears it."""
         self._missed_checks = 0
+        self._quiet_checks = 0
+        self._rest: asyncio.TimerHandle | None = None
+        """The timer of the next check, if that is `REST_INTERVAL_S` away."""
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._watched = loop
@@ -45,6 +54,13 @@ class LoopProbe:
 
     def stop(self) -> None:
         self._watched = self._sent_at = None
+
+    def on_new_work(self) -> None:
+        self._quiet_checks = 0
+        if self._rest is not None:
+            self._rest.cancel()
+            self._rest = None
+            self._check_after(CHECK_INTERVAL_S)
 
     def blocked_ns(self) -> int:
         sent_at = self._sent_at
@@ -59,15 +75,24 @@ class LoopProbe:
         self._queue(lambda: self._call_on_own_loop(callback))
 
     def _check(self) -> None:
+        self._rest = None
         if self._watched is None or self._watched.is_closed():  # a loop that user code has stopped is not blocked
             self.stop()
             return
-        if self._sent_at is None:
-            self._sent_at, self._missed_checks = monotonic_ns(), 0
-            self._queue(self._answer)
-        else:
+        if self._sent_at is not None:
             self._missed_checks += 1
-        self._own_loop.call_later(CHECK_INTERVAL_S, self._check, context=Context())
+            self._check_after(CHECK_INTERVAL_S)
+            return
+        self._quiet_checks += 1
+        if self._quiet_checks > QUIET_CHECKS:
+            self._rest = self._check_after(REST_INTERVAL_S)
+        else:
+            self._check_after(CHECK_INTERVAL_S)
+        self._sent_at, self._missed_checks = monotonic_ns(), 0
+        self._queue(self._answer)
+
+    def _check_after(self, delay_s: float) -> asyncio.TimerHandle:
+        return self._own_loop.call_later(delay_s, self._check, context=Context())
 
     def _queue(self, callback: Callable[[], None]) -> None:
         if self._watched is not None:
@@ -78,4 +103,6 @@ class LoopProbe:
         self._thread = get_ident()
 
     def _answer(self) -> None:
+        if self._quiet_checks >= QUIET_CHECKS and asyncio.all_tasks():
+            self._quiet_checks = 0
         self._sent_at = None

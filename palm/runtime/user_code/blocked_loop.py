@@ -22,14 +22,17 @@ def describe_blocked_loop(watch: LoopWatch, functions: Collection[str]) -> Block
     blocked_ns = watch.blocked_ns()
     if not blocked_ns:
         return None
-    return BlockedLoop(_name_of_running_code(watch.blocking_frame()), blocked_ns // 1_000, sorted(functions))
+    blocker = _name_of_running_code(watch.blocking_frame(), functions)
+    return BlockedLoop(blocker, blocked_ns // 1_000, sorted(functions))
 
 
-def _name_of_running_code(frame: FrameType | None) -> str:
+def _name_of_running_code(frame: FrameType | None, functions: Collection[str]) -> str:
     """Return the served function, also for a task that it has created. For other code, such as a health check or a task
     that has outlived its function, return the name of the outermost Python function.
+
+    uvloop's stack does not show the message. There, a frame with a served name is preferred to a decorator's wrapper.
     """
-    outermost = "a callback"
+    outermost, served = "a callback", ""
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if module == "asyncio.events" and frame.f_code.co_name == "_run":
@@ -39,8 +42,10 @@ def _name_of_running_code(frame: FrameType | None) -> str:
             break
         if module.partition(".")[0] not in _MACHINERY:
             outermost = frame.f_code.co_qualname
+            if frame.f_code.co_name in functions:
+                served = outermost
         frame = frame.f_back
-    return outermost
+    return served or outermost
 
 
 def _work_of_handle(frame: FrameType) -> Work | None:
