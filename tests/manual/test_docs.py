@@ -67,8 +67,9 @@ def current_pages(folder: Path) -> list[Path]:
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """Return a page's heading anchors as GitHub generates them."""
-    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in _HEADING.findall(prose(page))}
+    """Return a page's heading anchors as GitHub generates them, and those that it keeps for old links."""
+    generated = {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in _HEADING.findall(prose(page))}
+    return generated | set(re.findall(r'<a id="([\w-]+)">', prose(page)))
 
 
 # -- links ------------------------------------------------------------------------------------------------------------

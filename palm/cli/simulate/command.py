@@ -89,7 +89,7 @@ def add_arguments(parser: CommandParser) -> None:
     )
     shrinking = parser.add_mutually_exclusive_group()
     shrinking.add_argument("--shrink", action="store_true", help="minimize a failing scenario")
-    shrinking.add_argument("--no-shrink", action="store_true", help="do not minimize failures after a seed sweep")
+    shrinking.add_argument("--no-shrink", action="store_true", help="do not minimize failures after running many seeds")
     parser.add_argument(
         "--shrink-for", type=_seconds, metavar="SECONDS", help="time limit for minimizing (default: 60)"
     )
