@@ -19,10 +19,8 @@ class KeyedServer(RegisteredServer):
     None for a new key, and returning None as the state deletes the key's state. The result is None, one value, or a
     list of values.
 
-    The events of one key are applied in the order in which the job's source produced them, and each event changes the
-    state exactly once. The state is stored in the job's journal, so any number of instances can run the functions. A
-    function may run more than once for an event, but only one of those runs updates the stored state. If the function
-    raises, only that event fails, and the state stays as it was.
+    The events of one key are applied in source order. Each changes the state exactly once, even if its function runs
+    again. The state is in the job's journal, so any number of instances can run the functions.
 
     Example:
         class Balances(KeyedServer):

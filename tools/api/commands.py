@@ -88,14 +88,21 @@ def _shared_rows(parser: argparse.ArgumentParser) -> Rows:
     return {key: row for rows in tables for key, row in rows.items() if all(row == one.get(key) for one in tables)}
 
 
+def _repeated_positionals(parser: argparse.ArgumentParser) -> Rows:
+    """Return the positional arguments that mean the same in several subcommands. Each synopsis shows its own."""
+    subcommands = dict.fromkeys(_subcommands(parser).values())  # an alias has the same parser
+    uses = Counter(item for subcommand in subcommands for item in _rows(subcommand).items())
+    return {key: row for (key, row), count in uses.items() if count > 1 and not key.startswith("-")}
+
+
 def _own_rows(subcommand: argparse.ArgumentParser, shared: Rows) -> Rows:
-    return {key: row for key, row in _rows(subcommand).items() if key not in shared}
+    return {key: row for key, row in _rows(subcommand).items() if row != shared.get(key)}
 
 
 def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows, common: Rows) -> Iterator[str]:
-    """Yield the entries of a command and its subcommands. Options that all of those share are listed once."""
+    """Yield the entries of a command and its subcommands. Arguments that those share are listed once."""
     subcommands = _subcommands(parser)
-    shared = _shared_rows(parser)
+    shared = _shared_rows(parser) | _repeated_positionals(parser)
     usage = _usage(f"palm {name}", parser)
     yield f"### palm {name}\n"
     yield from _synopsis([usage + (" SUBCOMMAND" if subcommands else "")], f"palm {name}")
@@ -129,7 +136,7 @@ def _arguments(rows: Rows, cluster: Rows, common: Rows, *, has_subcommands: bool
     if connects:
         links.append("the [cluster options](#cluster-options)")
     if own and has_subcommands:
-        yield "These arguments apply to all of its subcommands:\n"
+        yield "Its subcommands share these arguments:\n"
     if own:
         yield _table(own)
     if links:

@@ -23,12 +23,9 @@ else:
 class Job(Generic[Result]):
     """A stream of messages sent along one route. Create it with `Client.job` and start it with `Client.submit`.
 
-    Use the job to read its progress, wait for it or cancel it. The results come from the iterator that `submit`
-    returns. Closing or dropping a partly read iterator cancels the job, so `break` does too, unless a variable still
-    refers to the iterator.
-
-    If you never iterate, the job runs to completion and its results are discarded. The job starts discarding results as
-    soon as you drop the unused iterator, call `wait`, close the client or exit the program.
+    The results come from the iterator that `submit` returns. Closing or dropping a partly read iterator cancels the
+    job, so `break` does too, unless a variable still refers to the iterator. If you drop an unused iterator, the job
+    runs to completion and discards its results.
 
     Example:
         job = client.job(lines, "words.count")
