@@ -7,7 +7,7 @@ from typing import Iterator, Sequence
 
 from palm.ports.journal import confirmed_reads
 from palm.tasks.incidents import Incident
-from palm.tasks.records import decode_tries
+from palm.tasks.records import decode_tries, parse_queue
 from palm.tasks.states import HAS_FAILED_TRY
 from palm.tasks.table import TaskTable, batches
 from palm.tasks.transaction import first_column
@@ -33,7 +33,8 @@ def run_now(table: TaskTable, numbers: Sequence[int], where: str = "TRUE") -> in
 def run_retries_now(table: TaskTable, server: str | None, function: str, incident: Incident | None) -> int:
     """Make the tasks due that await a retry after an error and match, and return how many there were.
 
-    `server` is the first of a task's route, or the one under which it is counted. `incident` applies to its last try.
+    `server` is the first of a task's route, or the one under which it is counted. `function` and `incident` apply to
+    its last try.
     """
     with confirmed_reads(), table.journal.transaction(read_only=True) as tx:
         where, values = table.condition(tx, ["scheduled"], None, function)
@@ -41,9 +42,19 @@ def run_retries_now(table: TaskTable, server: str | None, function: str, inciden
             where, values = f"{where} AND ? IN (server, first_server)", [*values, server]
         sql = f"SELECT number FROM palm_tasks WHERE {where} AND due_at > ? AND {HAS_FAILED_TRY}"
         numbers = sorted(first_column(tx.execute(sql, [*values, time.time()])))
+    if function:
+        numbers = list(_awaiting_function(table, numbers, function))
     if incident is not None:
         numbers = list(_of_incident(table, numbers, incident))
     return run_now(table, numbers, HAS_FAILED_TRY)
+
+
+def _awaiting_function(table: TaskTable, numbers: Sequence[int], function: str) -> Iterator[int]:
+    """Leave out the pipelines that retry another stage, whose cause may not be fixed. They would waste a try."""
+    for number, name, queue, position in table.rows("name, queue, resume_stage", numbers):
+        stage = parse_queue(queue).route[position]
+        if function in (name, str(stage), stage.function):
+            yield number
 
 
 def _of_incident(table: TaskTable, numbers: Sequence[int], incident: Incident) -> Iterator[int]:

@@ -51,7 +51,7 @@ def add_in_own_transaction(table: TaskTable, id: str, **options) -> None:
         Insertion(table.journal.dialect, table.namespace, request, [NewTask(id, "-", b"")]).run(tx)
 
 
-def add_retry(table: TaskTable, id: str, route: str, error: PalmError, ago_s: float = 0) -> None:
+def add_retry(table: TaskTable, id: str, route: str | list[str], error: PalmError, ago_s: float = 0) -> None:
     add(table, id, route, delay=3600)
     history = encode_try(0, "", raised("an earlier error"), None) + encode_try(time.time() - ago_s, "", error, None)
     with table.journal.transaction() as tx:
@@ -140,6 +140,17 @@ def test_run_now_filters_retries_by_their_last_try(table: TaskTable, filters: st
     assert run(capsys, f"run-now --all {filters}") == {"made_due": len(expected)}
     assert {info.id for info in table.latest() if info.due_at <= time.time()} == expected
     assert run(capsys, f"run-now --all {filters}") == {"made_due": 0}
+
+
+@pytest.mark.parametrize("function", ["mail.send", "send"])
+def test_run_now_leaves_a_pipeline_that_retries_another_function(table: TaskTable, function: str, capsys) -> None:
+    route = ["mail.render", "mail.send", "mail.archive"]
+    for position, stage in enumerate(route):
+        add_retry(table, stage, route, raised("down"))
+        with table.journal.transaction() as tx:
+            tx.execute("UPDATE palm_tasks SET resume_stage = ? WHERE id = ?", [position, stage])
+    assert run(capsys, f"run-now --all --server mail --function {function}") == {"made_due": 1}
+    assert {info.id for info in table.latest() if info.due_at <= time.time()} == {"mail.send"}
 
 
 def test_run_now_refuses_unclear_commands_and_finished_tasks(table: TaskTable, capsys) -> None:
