@@ -54,11 +54,11 @@ const ACTIONS = {
     notify(`Delivered to ${route}: ${results ? first : "no result"}${results > 1 ? ` and ${plural(results - 1, "more result")}` : ""}`);
   },
   async replayTask(id) {
-    const replay = button => requestJson(`tasks/${encodeURIComponent(id)}/replay?button=${button}`, "POST");
-    const {risks = []} = await replay("ask");
+    const replay = confirmed => requestJson(`task/replay?id=${encodeURIComponent(id)}&confirmed=${confirmed}`, "POST");
+    const {risks} = await replay(false);
     if (risks.length) {
       if (!isConfirmed(`Replay task ${id} anyway? Note that ${risks.join("; ")}.`)) return;
-      await replay("confirmed");
+      await replay(true);
     }
     notify(`Task ${id} will run again.`);
     await findTasks();

@@ -77,6 +77,7 @@ class TaskRoutes:
             (Scope.CALL, web.post("/enqueue/{route}", self._enqueue, expect_handler=defer_continue)),
             (Scope.READ, web.get("/tasks", self._list)),
             (Scope.READ, web.get("/task", self._page)),
+            (Scope.OPERATE, web.post("/task/replay", self._replay_for_button)),
             (Scope.OPERATE, web.post("/tasks/pause", self._pause)),
             (Scope.OPERATE, web.post("/tasks/resume", self._resume)),
             (Scope.OPERATE, web.post("/tasks/cancel", self._cancel_all)),
@@ -214,15 +215,17 @@ class TaskRoutes:
 
     async def _replay(self, request: web.Request) -> web.Response:
         info = await self._find(request)
-        if request.query.get("button") in ("ask", "confirmed"):
-            return await self._replay_for_button(request, info.id)
         await self._queue_again(info.id, resumes=False)
         return _accepted(request, {"id": info.id})
 
-    async def _replay_for_button(self, request: web.Request, id: str) -> web.Response:
-        """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them."""
-        require_scope(granted_scopes(request), Scope.OPERATE, "the dashboard's Replay button")  # risks name other tasks
-        risks = await self._risks_of_replay(id) if request.query["button"] == "ask" else []
+    async def _replay_for_button(self, request: web.Request) -> web.Response:
+        """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them.
+
+        This has its own path, because a gateway up to 0.15.0 behind the same address would ignore a parameter of
+        `/tasks/ID/replay`, and repeat the earlier stages.
+        """
+        id = check_id(request.query.get("id", ""))
+        risks = [] if request.query.get("confirmed") == "true" else await self._risks_of_replay(id)
         if not risks:
             await self._queue_again(id, resumes=True)
         return web.json_response({"risks": risks})

@@ -209,6 +209,7 @@ TASK_ROUTES = {
     "POST /enqueue/ledger.caller?after={id}": (403, 202, 403, 403),
     "GET /tasks": (200, 403, 200, 403),
     "GET /task?id={id}": (200, 403, 200, 403),
+    "POST /task/replay?id={id}": (403, 403, 200, 403),
     "POST /tasks/pause?target=other": (403, 403, 200, 403),
     "POST /tasks/resume": (403, 403, 200, 403),
     "POST /tasks/cancel?server=other": (403, 403, 200, 403),
