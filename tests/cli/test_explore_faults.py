@@ -51,7 +51,6 @@ class Stock(palm.RegisteredServer):
     @palm.function({stock_options})
     def take(self, number: int) -> None:
         {stock}
-
 {more}
 
 def check(history):
@@ -75,7 +74,7 @@ expect:
   finally: [{{check: custom, run: "shop.py:check"}}{checks}]
 {expect}
 """
-LOAD = "load: [{{id: main, client: edge, route: [shop.order], messages: {{count: {count}, payload: numbers}}, {job}}}]"
+LOAD = "load: [{{id: main, client: edge, route: [{route}], messages: {{count: {count}, payload: numbers}}, {job}}}]"
 PROGRAM = 'programs: [{id: job, host: edge, run: "shop.py:main"}]'
 EXACTLY_ONCE = ", {check: exactly-once, job: main}"
 PUSH = "self.cache.rpush('log', number)"
@@ -85,7 +84,7 @@ def write(folder, *body, count=3, job="window: 1", work=None, hosts="one", check
     defaults = {"start": "pass", "options": "", "stock_options": "", "stock": "pass", "more": "", "check": "pass"}
     parts = defaults | {"define": "def", "hint": "int", "returns": "int | None"} | parts
     (folder / "shop.py").write_text(APP.format(body="\n        ".join(body), **parts))
-    work = work or LOAD.format(count=count, job=job)
+    work = work or LOAD.format(count=count, job=job, route=parts.get("route", "shop.order"))
     (folder / "shop.yaml").write_text(SCENARIO.format(work=work, hosts=hosts, checks=checks, expect=expect))
     return folder / "shop.yaml"
 
@@ -226,12 +225,26 @@ def test_account_shows_the_recovery_after_a_kill(tmp_path, explore):
     assert re.search(r"\*\*\* killed\n.* was started\n.* starts shop.order\n.* SET 0 1 NX -> nil\n", output)
 
 
+def test_account_keeps_the_delayed_message_among_many_others(tmp_path, explore):
+    body = "began = time.time()", PUSH, "assert time.time() - began < 2, 'late'"
+    file = write(tmp_path, *body, count=20, job="rate: 20/s", options="concurrency=4", checks=EXACTLY_ONCE)
+    _, output = explore(file, "delay")
+    assert re.search(r"raises AssertionError: late\n.* other steps are left out", output)
+
+
 # -- excuses ----------------------------------------------------------------------------------------------------------
 
 GENERATOR = {"returns": "Iterator[int]"}
 IMPATIENT = "connect(socket_timeout=1).rpush('log', number)"
 ASYNC_PUSH = f"await asyncio.to_thread(lambda: {PUSH})"
 TAKE = "connect().rpush('log', number)"
+MIDDLEWARE = """
+    @palm.middleware
+    def around(self, call):
+        connect().get('before')
+        yield
+        connect().set('after', 1)
+"""
 PASSED_ON = {
     "refusal": ("refuse", [PUSH], {}),
     "refusal as another error": ("refuse", ["try: " + PUSH, "except redis.RedisError: raise KeyError(1)"], {}),
@@ -243,6 +256,14 @@ PASSED_ON = {
     ),
     "refusal of an enqueue": ("refuse", ["self.enqueue('stock.take', number)"], {}),
     "refusal in a generator": ("refuse", ["yield 1", PUSH, "yield 2"], GENERATOR),
+    "timeout while a refusal is retried": (
+        "refuse",
+        ["try: " + PUSH, "except redis.RedisError: time.sleep(2)"],
+        {"options": "timeout=1"},
+    ),
+    "refusal in a middleware": ("refuse", ["pass"], {"more": MIDDLEWARE, "route": "stock.take"}),
+    "refusal in a called server's middleware": ("refuse", ["self.call('stock.take', number)"], {"more": MIDDLEWARE}),
+    "refusal in a child process": ("refuse", [TAKE], {"options": "process=True"}),
     "timeout of a driver": ("delay", [IMPATIENT], {}),
     "timeout of the function": ("delay", [ASYNC_PUSH], {"define": "async def", "options": "timeout=1"}),
     "timeout of a call": ("delay", ["self.call('stock.take', number, timeout=1)"], {"stock": TAKE}),
@@ -344,7 +365,7 @@ def test_failed_start_is_not_a_bug(kind, tmp_path, explore):
         tmp_path, "self.cache.get('k')", start="connect(socket_timeout=1).ping()", checks=EXACTLY_ONCE, count=1
     )
     code, output = explore(file, kind)
-    assert code == 0 and "tried 1 line" in output and re.search("missed .* PING .* failed to start", output)
+    assert code == 0 and "tried 1 line" in output and re.search("missed .* PING .* failed to start.*Error", output)
 
 
 def test_error_that_a_start_drops_is_a_bug(tmp_path, explore):
@@ -427,6 +448,13 @@ def test_named_job_holds_and_each_kind_finds_its_bug(name, tmp_path, explore):
             "refuse",
         }
         assert "notes" not in report and not any("why" in fault for fault in report["faults"])
+
+
+def test_program_that_its_scenario_kills_at_the_same_write_restarts_once(tmp_path, explore):
+    program = "def main(client): connect().set('k', 1); client.call('shop.order', 1); time.sleep(2)"
+    script = "script: [{id: die, at: 0s, do: intercept, server: job, effect: SET, phase: after, fault: crash}]"
+    _, report = explore(write(tmp_path, "pass", work=f"{PROGRAM}\n{script}", more=program), "kill-program", "--json")
+    assert report["faults"][0]["checks"][1]["why"] == "job returned after 2 starts"
 
 
 def test_ticket_shop_holds_under_all_faults(tmp_path, explore):

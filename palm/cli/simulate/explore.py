@@ -234,7 +234,8 @@ def _summary(search: _Search) -> str:
         if len(search.kinds) > 1 and FaultKind.DELAY in search.kinds:  # its reason includes the others
             reasons = _NOTHING_TO_TRY[FaultKind.DELAY]
         return f"nothing to try, because {reasons} that `intercept` can reach"
-    *others, last = (_counted(len(search.tried_of(kind)), _NOUNS[kind]) for kind in search.kinds)
+    kinds = [kind for kind in search.kinds if search.tried_of(kind)] or search.kinds[:1]
+    *others, last = (_counted(len(search.tried_of(kind)), _NOUNS[kind]) for kind in kinds)
     faults = f"{', '.join(others)} and {last}" if others else last
     summary = f"tried {_counted(_count_lines(search.tried), 'line')} with {faults}"
     if search.failures:

@@ -80,7 +80,9 @@ class Excuses:
     def _covers_program(self, name: str, error_types: tuple[str, ...]) -> bool:
         if not error_types or error_types[0] == AssertionError.__name__:
             return False  # a program's assertion is a custom check
-        return _HANDLER_FAILED in error_types and any(failed.caller == name for failed in self._in_programs)
+        is_hit = any(caller == name for caller, _ in self._trace.hit) and self._has_refused_middleware()
+        has_failed_call = is_hit or any(failed.caller == name for failed in self._in_programs)
+        return has_failed_call and _HANDLER_FAILED in error_types
 
     def _covers_results(self, job: str, scenario: Scenario, counts: ResultCounts) -> bool:
         [block] = [block for block in scenario.load if block.id == job]
@@ -140,8 +142,8 @@ class Excuses:
         raised = [call for call in last_tries if has_own_error(call) and (call.ended_ns or 0) <= end.at]
         if raised:
             return all(call in self._explained for call in raised)
-        if self._fault.name == "refuse":
-            return is_hit and self._fault.execution is None  # a middleware has made the request
+        if is_hit and self._has_refused_middleware():
+            return True
         # No function has raised, so PALM has failed the message, as when the function's `timeout` expires.
         kind, _, _ = end.detail.partition(":")
         return is_timeout([kind], "") and self._explains_timeout(end, calls)
@@ -180,16 +182,21 @@ class Excuses:
         nested = [call for call in self._executions if self._is_from(call, Sender.SERVER)]
         # Each failure has one caller, so it cannot also explain another message that has failed at the same time.
         callers_left = {call: len(self._trace.messages[call]) for call in nested}
+        has_middleware_error = self._trace.hit_sender is Sender.SERVER and self._has_refused_middleware()
         for call in sorted(filter(has_own_error, self._executions), key=lambda call: call.ended_ns or 0):
             if may_raise(call, self._fault):
                 explained.add(call)
-            elif _HANDLER_FAILED in call.error_types:
-                for inner in nested:
-                    is_cause = inner in explained or self._has_timed_out(inner, call)
-                    if callers_left[inner] and is_cause and _began_during(inner, call):
-                        callers_left[inner] -= 1
-                        explained.add(call)
-                        break
+                continue
+            if _HANDLER_FAILED not in call.error_types:
+                continue
+            candidates = (inner for inner in nested if callers_left[inner] and _is_during(inner.began_ns, call))
+            causes = (inner for inner in candidates if inner in explained or self._has_timed_out(inner, call))
+            if (cause := next(causes, None)) is not None:
+                callers_left[cause] -= 1
+                explained.add(call)
+            elif has_middleware_error and _is_during(self._fault.at_ns, call):
+                has_middleware_error = False
+                explained.add(call)
         return explained
 
     def _has_timed_out(self, inner: Execution, caller: Execution) -> bool:
@@ -200,12 +207,18 @@ class Excuses:
         was_cut_short = inner.outcome != "returned" or ended_ns >= (caller.ended_ns or 0)
         return was_cut_short and inner.began_ns <= self._fault.end_ns and ended_ns >= self._fault.at_ns
 
+    def _has_refused_middleware(self) -> bool:
+        """Whether a request was refused before its message's function began, or after it had ended."""
+        call = self._fault.execution
+        is_outside = call is None or (call.ended_ns or FOREVER) <= self._fault.at_ns
+        return self._fault.name == "refuse" and is_outside
+
     def _is_from(self, call: Execution, sender: Sender) -> bool:
         return self._trace.senders.get(call) is sender
 
 
-def _began_during(inner: Execution, call: Execution) -> bool:
-    return call.began_ns <= inner.began_ns <= (call.ended_ns or FOREVER)
+def _is_during(time_ns: int, call: Execution) -> bool:
+    return call.began_ns <= time_ns <= (call.ended_ns or FOREVER)
 
 
 def count_results(history: History) -> ResultCounts:

@@ -83,8 +83,9 @@ def account_of(outcome: Outcome, without_fault: Timeline) -> str:
     result, trace = _run_traced(outcome.task, outcome.fault)
     if trace.step is None or not set(outcome.broken) <= set(failed_targets(result)):
         return ""
-    explanation = explain(trace.timeline, without_fault, is_only_delayed=outcome.fault.kind is FaultKind.DELAY)
-    return explanation.as_text_from(trace.step)
+    # A delay that has caused a timeout is more than a change of timing.
+    is_only_delayed = outcome.fault.kind is FaultKind.DELAY and not outcome.failed
+    return explain(trace.timeline, without_fault, is_only_delayed=is_only_delayed).as_text_from(trace.step)
 
 
 def _judge(task: SweepTask, fault: Fault, counts: ResultCounts) -> Outcome:
@@ -103,8 +104,9 @@ def _judge(task: SweepTask, fault: Fault, counts: ResultCounts) -> Outcome:
     if fault.kind.is_kill or not outcome.has_happened or not outcome.exit_code:
         return outcome
     # A supervisor would restart these processes, but a scenario does not.
-    if witness.has_failed_start:
-        return replace(outcome, broken=[], why_void="the instance failed to start, and a scenario does not restart it")
+    if witness.start_error is not None:
+        reason = f"the instance failed to start, and a scenario does not restart it: {witness.start_error}"
+        return replace(outcome, broken=[], why_void=reason)
     if isinstance(result, Result) and _has_timed_out_program(result, fault):
         return replace(outcome, broken=[], why_void="a program raised a timeout, and a scenario does not restart it")
     return _with_excuses(outcome, scenario, counts)

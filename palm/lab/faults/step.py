@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from palm.core.text.printable import one_line
 from palm.lab.faults.kinds import FaultKind
 from palm.lab.write_log import Location, is_starting, location_of, owner_of
 from palm.scenario import document, yaml_strict
@@ -92,6 +93,7 @@ class Witness:
 
     Attributes:
         location: The location of the operation that the step has selected, if any.
+        start_error: The error of an instance that the fault has hit while it started, if it has failed to start.
     """
 
     def __init__(self, fault: Fault) -> None:
@@ -100,15 +102,15 @@ class Witness:
     @contextmanager
     def watch(self, cluster: Cluster, folder: Path | None) -> Iterator[None]:
         self.location: Location | None = None
-        self.has_failed_start = False
-        """Whether the fault hit an instance that was starting, and that is down at the end because a start failed."""
+        self.start_error: str | None = None
         self._cluster = cluster
         self._unfinished: dict[Effect, Location] = {}
         self._matches = 0
         self._starting: SimInstance | None = None
         with following_places():
             yield
-        self.has_failed_start = self._starting in cluster.failed_starts()
+        if self._starting is not None and self._starting in cluster.failed_starts():
+            self.start_error = one_line(str(self._starting.refused))
 
     def on_script_begun(self) -> None:
         self._cluster.world.observers.append(self._observe)

@@ -44,7 +44,8 @@ class Trace(Witness):
     Attributes:
         span: The fault, once it has happened.
         step: The operation that the fault has hit, unless the timeline was full.
-        hit: The messages of the load that were being handled by that operation.
+        hit: The messages for which that operation was made.
+        hit_sender: Who has sent those messages, if there are any.
         senders: Who has sent the messages of each call.
         messages: The messages of each call. A function may take a batch.
     """
@@ -58,6 +59,7 @@ class Trace(Witness):
         self.span: FaultSpan | None = None
         self.step: Step | None = None
         self.hit: list[MessageKey] = []
+        self.hit_sender: Sender | None = None
         self.senders: dict[Execution, Sender] = {}
         self.messages: dict[Execution, list[MessageKey]] = {}
         self._has_script_begun = False
@@ -86,6 +88,7 @@ class Trace(Witness):
         self.span = FaultSpan(kind.value, now, until_ns, None if self.step is None else self.step.execution)
         if effect.message is not None:
             self.hit = [self._key_of(message) for message in current_batch() or [effect.message]]
+            self.hit_sender, _ = self._sender_of(effect.message.header.job)
         self._cluster.recorder.listeners.append(self._on_entry)
 
     def _note_fault(self, step: Step) -> None:

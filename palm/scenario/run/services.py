@@ -147,11 +147,9 @@ class Interceptor:
         action, cluster = self._action, self._cluster
         name = effect.process.name.partition("/")[0]
         instance = instance_of(effect, cluster)
-        if instance is not None and instance.host is not None and action.server in (None, instance.server):
-            host = instance.host
-        elif name in self._clients and action.server in (None, name) and (action.server or effect.kind == "journal"):
-            host = self._clients[name].program
-        else:
+        is_in_server = instance is not None and action.server in (None, instance.server)
+        is_in_program = name in self._clients and action.server in (None, name)
+        if not is_in_server and not (is_in_program and (action.server or effect.kind == "journal")):
             return None
         if effect.is_hidden or phase != action.phase or not has_text(effect.description, action.effect):
             return None
@@ -161,6 +159,12 @@ class Interceptor:
         if self._matches < action.nth:
             return None
         self._disarm()
+        if instance is not None and instance.host is not None and is_in_server:
+            host = instance.host
+        elif effect.process.alive:
+            host = self._clients[name].program
+        else:
+            return None  # another step has just killed the program, and `program` would start a second process
         kernel = cluster.world.kernel
         schedule_end = partial(kernel.call_at, kernel.now + (action.by_ns or 0))
         if action.fault == "crash":

@@ -71,9 +71,22 @@ class Explanation:
     def as_text_from(self, first: Step) -> str:
         """Like `as_text`, but with only a short table of the steps from `first` on."""
         steps = _without_polling([step for step in self.steps() if step.index >= first.index])
-        if len(steps) > MAX_ROWS_AFTER_FAULT:  # background work stays, because it is often the recovery
-            steps = [step for step in steps if step.execution is None or step.execution in self.involved]
-        return "\n".join([*self.summary, "", *_table(steps, MAX_ROWS_AFTER_FAULT, rest="follow")])
+        shown = sorted(steps, key=lambda step: self._distance(step, first))[:MAX_ROWS_AFTER_FAULT]
+        rest = [f"({len(steps) - len(shown)} other steps are left out)"] if len(shown) < len(steps) else []
+        return "\n".join([*self.summary, "", *_table(sorted(shown, key=lambda step: step.index)), *rest])
+
+    def _distance(self, step: Step, faulted: Step) -> int:
+        """Rank a step by how much it has to do with the one that got the fault. Lower ranks are shown first."""
+        call, faulted_call = step.execution, faulted.execution
+        if step is faulted or step.kind == EVENT:
+            return 0
+        if call is None:  # a hook or a background thread often does the recovery
+            return 4 if step.source is None else 2 if step.instance == faulted.instance else 3
+        if faulted_call is not None and call.payload == faulted_call.payload:
+            return 1
+        if self.race is not None and call in (self.race.call, self.race.other):
+            return 1
+        return 3 if call in self.involved else 4
 
 
 def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_delayed: bool = False) -> Explanation:
@@ -462,7 +475,7 @@ def _without_polling(steps: list[Step]) -> list[Step]:
     return kept
 
 
-def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS, rest: str = "are in the HTML report") -> list[str]:
+def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS) -> list[str]:
     if not steps:
         return []
     runs = [list(same) for _, same in groupby(steps, lambda step: (step.execution, _row(step)[1:]))]
@@ -473,7 +486,7 @@ def _table(steps: list[Step], max_rows: int = MAX_TEXT_ROWS, rest: str = "are in
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     lines = ["  ".join([*map(str.ljust, row, widths), row[-1]]) for row in rows]
     if len(shown) < len(runs):
-        lines.append(f"({len(steps) - sum(map(len, shown))} more steps {rest})")
+        lines.append(f"({len(steps) - sum(map(len, shown))} more steps are in the HTML report)")
     return lines
 
 
