@@ -284,6 +284,22 @@ def test_error_that_reaches_the_caller_excuses_the_missing_result(name, tmp_path
     assert code == 0 and re.search(r"in \d runs? the fault reached the caller, which excused exactly-once", output)
 
 
+ENGINE = """
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+engine = create_async_engine("postgresql+asyncpg://db/x")
+"""
+
+
+def test_refusal_leaves_no_dead_connection_in_a_pool_of_sqlalchemy(tmp_path, explore):
+    require("postgres")
+    body = "async with engine.begin() as db:", "    await db.execute(text('SELECT 1'))"
+    file = write(tmp_path, *body, define="async def", more=ENGINE, checks=EXACTLY_ONCE)
+    file.write_text(file.read_text().replace("services: {", 'services: {db: {url: "postgresql://db/x"}, '))
+    code, report = explore(file, "refuse", "--json")
+    assert code == 0 and {len(fault["failed_messages"]) for fault in report["faults"]} == {1}
+
+
 KEEPS_FAILING = "assert not self.__dict__.get('busy'); self.busy = True", PUSH, "self.busy = False"
 ONLY_ONCE = "assert self.__dict__.setdefault('seen', {}).setdefault(number, me := object()) is me"
 NOT_EXPLAINED = {
@@ -470,7 +486,7 @@ def test_each_kind_finds_its_bug_in_the_ticket_shop(kind, tmp_path, explore):
     require("postgres")
     plant(bug := BUGS_BY_FAULT[kind], tmp_path)
     code, report = explore(tmp_path / "quiet-day.yaml", kind, "--json")
-    [failure] = [fault for fault in report["kills"] + report.get("faults", []) if fault["found"]]
+    [failure] = [fault for fault in report["faults"] if fault["found"]]
     assert code == 1 and failure["function"] == bug.function and bug.symptom in failure["checks"][0]["why"]
 
 

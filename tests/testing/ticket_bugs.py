@@ -49,11 +49,10 @@ _POST = 'self.session.post(f"{BANK_URL}/charges", json=charge, headers=headers, 
 _IMPATIENT_POST = _POST.replace("timeout=5", "timeout=2")
 _TRY = f"try:{_NEXT_LINE}{{}}\n        except {{}}:{_NEXT_LINE}{{}}"
 BUGS_BY_FAULT = {
-    "kill": BUGS["New idempotency key in each try"],
     "delay": Bug(_POST, _TRY.format(_IMPATIENT_POST, "requests.Timeout", "return"), "the payouts differ", "charge"),
     "refuse": Bug(_POST, _TRY.format(_POST, "requests.ConnectionError", "pass"), "an order was not charged", "charge"),
 }
-"""A bug for each kind of fault that `palm simulate --explore` injects into servers."""
+"""Bugs that no kill finds, by the kind of fault with which `palm simulate --explore` finds them."""
 _ORDER = '{"id": "ann", "seats": 2}'
 COMMANDS = {
     "Plain test": "pytest test_tickets.py::test_a_day_and_a_night",

@@ -126,6 +126,18 @@ def watch_sqlalchemy_pools() -> None:
     pool = loaded_class("sqlalchemy.pool", "Pool")
     if pool is not None and not sys.modules["sqlalchemy.event"].contains(pool, "connect", _on_connect):
         sys.modules["sqlalchemy.event"].listen(pool, "connect", _on_connect)
+        sys.modules["sqlalchemy.event"].listen(engine_class(), "handle_error", _on_error)
+
+
+def _on_error(context: Any) -> None:
+    """Discard a connection whose request an injected fault has refused, as SQLAlchemy does after a real reset.
+
+    asyncpg passes the simulator's ConnectionRefusedError on, which SQLAlchemy does not know as a disconnect.
+    """
+    if current_process() is None or not isinstance(context.original_exception, ConnectionRefusedError):
+        return
+    if context.connection is not None and context.connection.dialect.driver == "asyncpg":
+        context.is_disconnect = True
 
 
 def _on_connect(connection: object, entry: Any) -> None:
