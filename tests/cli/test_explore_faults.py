@@ -375,6 +375,13 @@ def test_program_may_raise_the_error_of_its_call(call, expected_code, tmp_path, 
     assert "fails as it is written" not in output
 
 
+@pytest.mark.parametrize(("options", "arguments"), [("timeout=1", ""), ("", ", deadline=1")])
+def test_program_may_raise_the_timeout_of_its_call(options, arguments, tmp_path, explore):
+    program = f"def main(client): client.call('shop.order', 1{arguments})"
+    code, output = explore(write(tmp_path, PUSH, work=PROGRAM, more=program, options=options), "delay")
+    assert code == 0 and "which excused program" in output
+
+
 @pytest.mark.parametrize("kind", ["delay", "refuse"])
 def test_failed_start_is_not_a_bug(kind, tmp_path, explore):
     file = write(

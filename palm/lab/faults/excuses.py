@@ -82,7 +82,22 @@ class Excuses:
             return False  # a program's assertion is a custom check
         is_hit = any(caller == name for caller, _ in self._trace.hit) and self._has_refused_middleware()
         has_failed_call = is_hit or any(failed.caller == name for failed in self._in_programs)
-        return has_failed_call and _HANDLER_FAILED in error_types
+        if has_failed_call and _HANDLER_FAILED in error_types:
+            return True
+        return errors.MessageFailed.__name__ in error_types and self._has_timed_out_call_of(name)
+
+    def _has_timed_out_call_of(self, program: str) -> bool:
+        """Whether the last failure outside the load is a timeout, and the fault has held up a call of the program."""
+        ends = [entry for entry in self._failures if not entry.job]
+        if not ends or not _is_timeout(ends[-1]):
+            return False
+        calls = [
+            call
+            for (caller, _), calls in self._calls_by_message(Sender.PROGRAM).items()
+            for call in calls
+            if caller == program and _is_during(self._fault.at_ns, call)
+        ]
+        return bool(calls) and self._explains_timeout(ends[-1], calls)
 
     def _covers_results(self, job: str, scenario: Scenario, counts: ResultCounts) -> bool:
         [block] = [block for block in scenario.load if block.id == job]
@@ -145,8 +160,7 @@ class Excuses:
         if is_hit and self._has_refused_middleware():
             return True
         # No function has raised, so PALM has failed the message, as when the function's `timeout` expires.
-        kind, _, _ = end.detail.partition(":")
-        return is_timeout([kind], "") and self._explains_timeout(end, calls)
+        return _is_timeout(end) and self._explains_timeout(end, calls)
 
     def _explains_timeout(self, end: Entry, calls: list[Execution]) -> bool:
         """A timeout is explained if it came soon after the fault, and the calls that it left behind ended properly."""
@@ -215,6 +229,11 @@ class Excuses:
 
     def _is_from(self, call: Execution, sender: Sender) -> bool:
         return self._trace.senders.get(call) is sender
+
+
+def _is_timeout(end: Entry) -> bool:
+    kind, _, _ = end.detail.partition(":")  # a history has an error only in the form `Kind: text`
+    return end.kind is EntryKind.EXPIRED or is_timeout([kind], "")
 
 
 def _is_during(time_ns: int, call: Execution) -> bool:
