@@ -293,6 +293,8 @@ class Kernel:
         """How far the clock jumps when the test itself sends a request to a simulated service."""
         self.wrap_timer: Callable[[Any, Callable[[], None]], Callable[[], None]] | None = None
         """Gets the host and the callback of each timer that user code sets, and returns the callback to use."""
+        self.on_clock_read: Callable[[], None] | None = None
+        """Called whenever user code reads the wall clock."""
         self._on_stop = on_stop
         """Called whenever `run` or `run_until` has finished running events."""
         self._queue: list[Any] = self.environment._queue

@@ -96,6 +96,7 @@ class Callers:
         trace = call.called.to_bytes(16)  # tells the injector which runs belong to this call
         call.runs = self._injector.runs[trace, f"{self._server}.{call.function.name}"]
         call.moments = self._injector.moments[trace]
+        call.clock_reads_ns = self._injector.clock_reads[trace]
         if fault is not None:
             self._injector.arm(fault, trace)
         route, returns = call.function.route(self._server), call.function.returns

@@ -83,12 +83,12 @@ class Instants:
         return list(dict.fromkeys([*self._seen(call), *self.tolerated(call)]))
 
     def lenient(self, call: Call) -> list[int]:
-        """Also return those for a tolerance of half the shortest duration. They only add a hint to a report."""
-        slack_ns = round(self._clock.durations_s[0] * NANOSECONDS / 4)
+        """Also return those for half the shortest duration or twice the tolerance. They only add a hint."""
+        slack_ns = max(round(self._clock.durations_s[0] * NANOSECONDS / 4), 2 * self._slack_ns)
         return [*self.tolerated(call), call.called_ns - slack_ns, call.ended_ns + slack_ns]
 
     def _seen(self, call: Call) -> list[int]:
-        """Return the start of the call, the starts and ends of its steps, and the ends of the faults that it met."""
+        """Return the times of the call's start, of its steps and clock reads, and of the ends of its faults."""
         active = {call.called_ns}
         for step, _ in call.moments:
             active.update([step.at_ns, step.done_ns] if step.is_done else [step.at_ns])
@@ -96,6 +96,9 @@ class Instants:
         for fault in self._faults:
             if fault.start <= max(active) and fault.end > call.called_ns:
                 active.add(fault.end)
+        # A thread that the call has started may read the clock much later.
+        last_ns = max(*active, call.ended_ns)
+        active.update(at_ns for at_ns in call.clock_reads_ns if at_ns <= last_ns)
         return sorted(at_ns for at_ns in active if call.returned is None or at_ns <= call.ended_ns)
 
 

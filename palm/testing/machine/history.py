@@ -52,6 +52,7 @@ class Call:
         generated: The payload with the placeholders of `result_of`.
         sources: For each of those placeholders, the call whose result has replaced it.
         wait: The time that the machine let pass, if this is the first call after it.
+        clock_reads_ns: When its runs, or the functions that they called, read the clock. Only a timed machine has any.
     """
 
     client: int
@@ -70,6 +71,7 @@ class Call:
     generated: Any = None
     sources: list[Call] = field(default_factory=list)
     wait: Interval | None = None
+    clock_reads_ns: set[int] = field(default_factory=set)
 
     @property
     def has_result(self) -> bool:

@@ -235,6 +235,8 @@ class ModelMachine(PalmMachine):
             self._sim.has_generated_cuts = True
         self._palm_injector.delayed_servers = self.__definition.delayed_servers(self._sim.cluster.instances)
         self._palm_injector.slows_writes = True
+        if self._palm_clock:
+            self._sim.cluster.world.kernel.on_clock_read = self._palm_injector.note_clock_read
         name, kind = self._sim.instance(self.names[0]).server, getattr(type(self).server, "kind", "")
         self.__callers = Callers(self._sim, name, kind, self._palm_injector, self.timeout_s, self.__definition)
         self.make_calls(calls)
@@ -355,7 +357,8 @@ class ModelMachine(PalmMachine):
         except AssertionError as error:
             error.add_note(describe_history(callers.history, sim.timeline))
             raise
-        caveats, writes = _caveats(sim, self._palm_injector.undelayed_writers()), self._palm_injector.watched_writes
+        caveats = _caveats(sim, self._palm_injector.undelayed_writers(), self._palm_clock)
+        writes = self._palm_injector.watched_writes
         self._palm_passed = Passed(
             callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, caveats, writes
         )
@@ -459,7 +462,7 @@ def _own_steps(machine: type[ModelMachine]) -> list[str]:
     return [name for name in names if not is_built_in(getattr(machine, name))]
 
 
-def _caveats(sim: Simulation, undelayed_writers: Collection[str]) -> dict[str, str]:
+def _caveats(sim: Simulation, undelayed_writers: Collection[str], clock: Clock | None) -> dict[str, str]:
     caveats = real_service_caveats(sim.real_io)
     for instance in sim.cluster.all_instances:
         if instance.refused is not None:  # the machine has restarted it, which would hide that
@@ -467,4 +470,9 @@ def _caveats(sim: Simulation, undelayed_writers: Collection[str]) -> dict[str, s
     for server in sorted(undelayed_writers):
         advice = f"unless it is a fake, add {server!r} to palm_delayed"
         caveats[f"undelayed {server}"] = f"the called server {server} wrote, but its races were not tested: {advice}"
+    if clock and clock.tolerance_s >= clock.durations_s[0]:
+        caveats["tolerance"] = (
+            f"a palm_tolerance_s of {clock.tolerance_s:g} also excuses an immediate expiry of what should last "
+            f"{clock.durations_s[0]:g} s"
+        )
     return caveats

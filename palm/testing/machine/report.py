@@ -48,7 +48,7 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
     if violation.is_matter_of_time:
         lines.append(
             "An earlier or later expiry would explain the history. If a task or a sweeper does the expiring, "
-            "`palm_tolerance_s` must cover its delay, also after a fault."
+            "`palm_tolerance_s` must cover its delay, also after a fault. Double it if a call can renew overdue data."
         )
     report = _report(lines, call, history, timeline)
     if violation.repeated:

@@ -83,6 +83,7 @@ class StepInjector(Injector):
     Attributes:
         runs: The executions on those instances, by the trace id of their message and their `server.function`.
         moments: The opportunities that a `StepFault` counts, by the trace id of their message.
+        clock_reads: The times that `note_clock_read` has recorded, by the trace id of their message.
         delayed_servers: The other servers whose writes are slowed and delayed too. They get no other fault.
         slows_writes: Whether each function's first writes take `SLOW_WRITE_NS`, which does not count as a fault.
         watched_writes: The writes of tasks and threads since `delay_writes`, by their instance.
@@ -92,6 +93,7 @@ class StepInjector(Injector):
         super().__init__(sim, Plan(0, ()), Limits(inf), None)
         self.runs = defaultdict[tuple[bytes, str], list[Execution]](list)
         self.moments = defaultdict[bytes, list[tuple[Step, Phase]]](list)
+        self.clock_reads = defaultdict[bytes, set[int]](set)
         self.delayed_servers: Collection[str] = ()
         self.slows_writes = False
         self.watched_writes = defaultdict[str, list[Step]](list)
@@ -115,6 +117,10 @@ class StepInjector(Injector):
         self._delayed_writes = positions
         if positions is not None:
             self.watched_writes.clear()
+
+    def note_clock_read(self) -> None:
+        for trace in _current_traces():
+            self.clock_reads[trace].add(self._kernel.now)
 
     def cancel_pending(self) -> None:
         self._pending.clear()

@@ -14,7 +14,7 @@ from hypothesis.database import InMemoryExampleDatabase
 
 import palm
 from palm.errors import BadRequest
-from palm.testing import ModelMachine
+from palm.testing import ModelMachine, notes
 from palm.testing.machine.search import driver
 from palm.testing.machine.search.random_examples import rules_of
 from tests.support.examples import sampled
@@ -109,6 +109,13 @@ def test_tolerance_excuses_a_late_or_early_expiry(ttl_s, read_after_s, tolerance
             run_flag(*steps, ttl_s=ttl_s, palm_tolerance_s=tolerance_s)
 
 
+@pytest.mark.parametrize(("tolerance_s", "is_named"), [(1, False), (30, True)])
+def test_summary_names_a_tolerance_that_excuses_any_early_expiry(tolerance_s, is_named):
+    notes.take_notes()
+    run_flag([call("set")], palm_tolerance_s=tolerance_s)
+    assert ("excuses an immediate expiry" in "".join(notes.take_notes())) is is_named
+
+
 def test_clock_may_be_read_in_the_middle_of_a_long_wait():
     class Slow(Flag):
         @palm.rpc
@@ -121,6 +128,59 @@ def test_clock_may_be_read_in_the_middle_of_a_long_wait():
     reads = wait(23), calls(call("is_set")), wait(4), calls(call("is_set"))
     state = run(variant(FlagMachine, server=Slow), [call("set")], *reads, closing=FLAG_CLOSING)
     assert [one.answer for one in state.palm_history[1:3]] == [True, False]
+
+
+@pytest.mark.parametrize("server_name", ["stamps", "front"])
+def test_model_can_judge_a_time_that_was_read_between_two_slow_parts(server_name):
+    class Stamps:
+        @palm.rpc
+        def stamp(self) -> float:
+            time.sleep(2)
+            stamp = time.time()
+            time.sleep(2)
+            return stamp
+
+    class Front(palm.RegisteredServer):
+        @palm.rpc
+        def stamp(self) -> float:
+            return self.call("stamps.stamp", {}, returns=float)
+
+    class Now:
+        def stamp(self, result, now):
+            assert abs(result - now) < 1
+
+    class Machine(ModelMachine):
+        server, model = Front if server_name == "front" else Stamps, Now
+        calls, palm_durations = {"stamp": servers.NOTHING}, [30]
+
+        def palm_setup(self, sim):
+            if server_name == "front":
+                sim.serve(Stamps)
+
+    assert run(Machine, [call("stamp")], closing={"stamp": {}})._palm_passed.undecided is None
+
+
+def test_renewal_of_an_overdue_key_needs_twice_the_tolerance():
+    class Renews(Flag):
+        ttl_s = 55
+
+        @palm.rpc
+        def is_set(self) -> bool:
+            return bool(self.redis.expire("flag", self.ttl_s))
+
+    class Sliding(Until):
+        def is_set(self, now):
+            is_set = super().is_set(now)
+            self.until = now + 30 if is_set else 0
+            return is_set
+
+    def renew_twice(tolerance_s):
+        machine = variant(FlagMachine, server=Renews, model=Sliding, palm_tolerance_s=tolerance_s)
+        return run(machine, [call("set")], *[wait(54), calls(call("is_set"))] * 2, closing={})
+
+    with pytest.raises(AssertionError, match="Double it if a call can renew"):
+        renew_twice(30)
+    assert renew_twice(60)._palm_passed.undecided is None
 
 
 def test_lost_call_cannot_explain_a_key_that_never_expires():
@@ -344,6 +404,23 @@ def test_sweep_finds_a_bug_at_an_expiry(machine):
     failure = sweep_after(buggy, first, closing, runs=60).run()
     assert "which no order of the calls explains" in str(failure.error)
     assert "palm_wait" in dict(failure.steps)
+
+
+def test_sweep_finds_an_early_expiry_in_memory():
+    class EndsEarly:
+        until = 0
+
+        @palm.rpc
+        def set(self) -> None:
+            self.until = time.time() + 20
+
+        @palm.rpc
+        def is_set(self) -> bool:
+            return time.time() < self.until
+
+    machine = variant(FlagMachine, server=EndsEarly, instances=1, faults=["pause"])
+    failure = sweep_after(machine, [("is_set", {}), ("set", {})], FLAG_CLOSING).run()
+    assert "is_set() gave False" in str(failure.error)
 
 
 def test_sweep_races_on_a_path_that_needs_an_expiry():

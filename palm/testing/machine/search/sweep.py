@@ -202,7 +202,8 @@ class Sweep:
         model, writers, clock = example.model, self._writers_in(example), self._definition.clock
         for path, calls in paths:
             last = calls[-1]
-            if path.places and self._has_own_outcome(last):
+            expires_in_memory = clock is not None and path.changes_model and not self._coverage.lasting
+            if (path.places or expires_in_memory) and self._has_own_outcome(last):
                 self._offer_path(path, CallSequence(calls, model, payloads, clock=clock), example)
             is_refused = path.function in writers and not path.changes_model and last.error is None
             if not (is_refused and "delay" in self._kinds and len(calls) <= MAX_CALLS_BEFORE_A_RACE):
