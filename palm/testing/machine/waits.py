@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import PurePath
 
 from palm.errors import BadRequest
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code.origin import current_stack
+from palm.sim.user_code.origin import SourceLine, current_stack
 from palm.sim.user_code.user_files import is_user_file, short_name
 from palm.testing.idle_time import Pace
 from palm.testing.simulate import Simulation
@@ -66,8 +67,7 @@ class Wait:
             return callback
 
         def count_and_call() -> None:
-            place = f"{short_name(lines[-1].file)}:{lines[-1].line}"
-            self._wake_ups[host.name, f"the thread or task of {host.name} that waits at {place}"] += 1
+            self._wake_ups[host.name, f"the thread or task of {host.name} that waits at {_describe(lines[-1])}"] += 1
             callback()
 
         return count_and_call
@@ -94,3 +94,9 @@ class Wait:
             f"{cause}, and only idle time can be skipped. Give the server a shorter duration for the test, and put "
             f"that in {self._machine}.palm_durations"
         )
+
+
+def _describe(line: SourceLine) -> str:
+    """A library's file needs its folder, as in `psycopg_pool/pool.py:620`."""
+    name = short_name(line.file) if is_user_file(line.file) else "/".join(PurePath(line.file).parts[-2:])
+    return f"{name}:{line.line}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 import time
 from datetime import timedelta
@@ -421,6 +422,11 @@ def test_sweep_finds_an_early_expiry_in_memory():
     machine = variant(FlagMachine, server=EndsEarly, instances=1, faults=["pause"])
     failure = sweep_after(machine, [("is_set", {}), ("set", {})], FLAG_CLOSING).run()
     assert "is_set() gave False" in str(failure.error)
+
+
+def test_machine_without_faults_still_gets_runs_around_expiries():
+    summary = search(variant(servers.CodeMachine, faults=()), max_examples=4, database=None)
+    assert re.search(r"faults interrupted 0 functions.* made [1-9]\d* runs around expiries", summary)
 
 
 def test_sweep_races_on_a_path_that_needs_an_expiry():

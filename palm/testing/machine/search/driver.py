@@ -71,7 +71,7 @@ class Search:
             return "palm_sweep is False"
         if not self._can_replay:
             return "a strategy in `calls` needs the machine, as st.runner does, or is too large to sample"
-        if FAULT_KINDS.isdisjoint(self._machine._palm_step_fault_kinds()):
+        if FAULT_KINDS.isdisjoint(self._machine._palm_step_fault_kinds()) and not self._machine.palm_durations:
             return "the machine has none of the faults kill, pause and delay"
         return "" if Phase.generate in self._options.phases else "the phase `generate` is off"
 

@@ -177,7 +177,8 @@ class Sweep:
             return ""
         missed = self._coverage.describe_unreached(self._planner.places)
         reason = "which wrote only after a race, a fault, a wait or the function's return, or in the background"
-        return missed and f"it had no fault for {missed}, {reason}"
+        fault = "fault" if self._expiries is None else "kill"  # a sweeper's writes have been delayed
+        return missed and f"it had no {fault} for {missed}, {reason}"
 
     def _run(self, steps: list[Step]) -> Outcome:
         self._runs += 1
