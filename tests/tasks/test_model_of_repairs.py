@@ -11,7 +11,7 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, redirect_stdout
 from copy import copy
 from io import StringIO
 
@@ -20,9 +20,9 @@ import pytest
 import palm
 from palm.cli import tasks as tasks_command
 from palm.cli.parser import CommandParser
+from palm.cli.why import _waiting_tasks
 from palm.gateway.alerts import _journal as journal_alerts
 from palm.gateway.journal_watch import JournalWatch
-from palm.tasks import counts, explanations
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
 from tests.support.examples import seeds
@@ -185,36 +185,49 @@ SHAPES = [
 
 
 def palm_tasks(table: TaskTable, words: list[str]) -> str:
-    """Run `palm tasks` on a simulated journal, and return its notices."""
+    """Run `palm tasks` on a simulated journal, and return its output and notices."""
     parser = CommandParser(prog="palm tasks")
     tasks_command.add_arguments(parser)
     args = parser.parse_args(words)
-    with redirect_stderr(StringIO()) as notices:
+    with redirect_stderr(StringIO()) as output, redirect_stdout(output):
         args.action(table, args)
-    return notices.getvalue()
+    return output.getvalue()
 
 
-def suggestions(table: TaskTable) -> list[str]:
-    """Return the arguments of each `palm tasks` that the dashboard, `palm why` or `palm tasks` itself suggests."""
+def commands_in(text: str) -> list[str]:
+    """Return the arguments of each `palm tasks` that the text suggests."""
+    commands = re.findall("`palm tasks ([^`]*)`", text)
+    assert len(commands) == text.count("palm tasks "), f"a suggestion lacks its backticks: {text}"
+    return commands
+
+
+def suggestions(table: TaskTable) -> list[tuple[str, str]]:
+    """Return the commands that the dashboard, `palm why` and `palm tasks` suggest, each after its source."""
     watch = JournalWatch(copy(table))
     watch._refresh()
-    texts = [alert.cause + alert.advice for alert in journal_alerts(watch._view)]
-    texts += [explanations.explain_backlog(table, backlog) for backlog in counts.backlogs(table)]
-    return re.findall("`palm tasks ([^`]*)`", " ".join([*texts, palm_tasks(table, [])]))
+    not_done = [info.id for info in table.latest(limit=1_000) if info.state != "done"]
+    reports = [[], ["errors"], ["ls"], *(["show", id] for id in not_done)]
+    texts = {
+        "dashboard": [f"{alert.title} {alert.cause} {alert.advice}" for alert in journal_alerts(watch._view)],
+        "why": [entry["explanation"] for entry in _waiting_tasks(table.journal, table.namespace)],
+        "tasks": [palm_tasks(table, words) for words in reports],
+    }
+    return [(source, command) for source in texts for command in dict.fromkeys(commands_in(" ".join(texts[source])))]
 
 
 def follow_advice(sim: Simulation, client: palm.Client, rng: random.Random) -> set[str]:
     """Paste every suggestion in any order, and return the ids that they leave for a decision."""
-    commands, notices = on_table(client, suggestions), ""
+    commands, output = on_table(client, suggestions), ""
     rng.shuffle(commands)
-    for command in commands:
-        reach(command.split()[0])
-        notices += on_table(client, palm_tasks, shlex.split(command))
+    for source, command in commands:
+        reach(f"{source}: {command.split()[0]}")
+        output += on_table(client, palm_tasks, shlex.split(command))
         sim.run(rng.choice([0, 0, 1]))
-    return set(re.findall("^palm tasks: task '(.*?)': ", notices, re.MULTILINE))
+    assert set(commands_in(output)) <= {command for _, command in commands}, "a repair has advice of its own to follow"
+    return set(re.findall("^palm tasks: task '(.*?)': ", output, re.MULTILINE))
 
 
-@pytest.mark.reaches("replay", "run-now", "resume")
+@pytest.mark.reaches("dashboard: replay", "dashboard: run-now", "why: resume", "tasks: resume")
 @pytest.mark.parametrize("seed", seeds(30, in_ci=3))
 def test_following_all_advice_finishes_the_work_and_repeats_nothing(seed: int, monkeypatch, caplog) -> None:
     caplog.set_level("CRITICAL", "palm")
@@ -239,7 +252,10 @@ def test_following_all_advice_finishes_the_work_and_repeats_nothing(seed: int, m
         sim.crash("bank[0]")
         sim.restart("bank[0]")
         sim.run(20)
-        on_table(client, TaskTable.pause, rng.choice(["shop", "mail.ship"]))
+        paused, route = rng.choice([("shop", "shop.ship"), ("mail.ship", "mail.ship")])
+        on_table(client, TaskTable.pause, paused)
+        incident.add(route, "held")  # `palm why` names a pause only if its server has unfinished tasks
+        incident.expect("held", "ship")
         repaired = [step for step, fault in FAULTS.items() if fault != "answer"]
         for step in repaired:
             del FAULTS[step]
