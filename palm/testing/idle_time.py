@@ -41,12 +41,14 @@ class Pace(NamedTuple):
     Attributes:
         quiet_ns: How long nothing must have happened before a skip.
         min_skip_ns: The shortest skip.
-        margin_ns: How long before the next timer a skip ends. A task always gets `MARGIN_NS`.
+        margin_ns: How long before the next timer a skip ends.
+        task_margin_ns: How long before the next task or schedule it ends.
     """
 
     quiet_ns: int
     min_skip_ns: int = MIN_SKIP_NS
     margin_ns: int = MARGIN_NS
+    task_margin_ns: int = MARGIN_NS
 
 
 class IdleTime:
@@ -97,8 +99,9 @@ class IdleTime:
             return
         # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
         kernel.run_until(lambda: is_done() or self.next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS)
-        task_ns = self._next_task_ns()
-        duration = min(min(until_ns, self.next_timer_ns()) - pace.margin_ns, task_ns - MARGIN_NS) - kernel.now
+        before_task_ns = self._next_task_ns() - pace.task_margin_ns
+        before_timer_ns = min(until_ns, self.next_timer_ns()) - pace.margin_ns
+        duration = min(before_task_ns, before_timer_ns) - kernel.now
         if duration >= pace.min_skip_ns and self._has_been_quiet(pace) and not is_done() and not self._has_work():
             self._jump(duration)
         self._quiet_since_ns = kernel.now

@@ -57,6 +57,7 @@ class Instants:
     """The candidates for the `now` of each call of one history, in nanoseconds since the simulation's start."""
 
     def __init__(self, clock: Clock, history: Sequence[Call], faults: Sequence[Interval]) -> None:
+        self.lenient_tolerance_ns = round(max(clock.durations_s[0] / 2, 2 * clock.tolerance_s) * NANOSECONDS)
         self._clock = clock
         self._faults = sorted(faults)
         self._starts_ns = [call.called_ns for call in history]
@@ -83,8 +84,8 @@ class Instants:
         return list(dict.fromkeys([*self._seen(call), *self.tolerated(call)]))
 
     def lenient(self, call: Call) -> list[int]:
-        """Also return those for half the shortest duration or twice the tolerance. They only add a hint."""
-        slack_ns = max(round(self._clock.durations_s[0] * NANOSECONDS / 4), 2 * self._slack_ns)
+        """Also return those for `lenient_tolerance_ns`. They only add a hint to a report."""
+        slack_ns = self.lenient_tolerance_ns // 2
         return [*self.tolerated(call), call.called_ns - slack_ns, call.ended_ns + slack_ns]
 
     def _seen(self, call: Call) -> list[int]:

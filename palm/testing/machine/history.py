@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ from palm.messaging.remote import RemoteMethod
 from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.options import options_of
 from palm.sim.history import Interval
-from palm.sim.timeline.model import Execution, Step
+from palm.sim.timeline.model import Execution, Step, Timeline
 from palm.sim.user_code.effects import Phase
 from palm.testing.machine.snapshots import LostAnswer
 
@@ -116,6 +116,12 @@ class Call:
             return f"{self.function.name}({describe(self.payload)})"
         arguments = ", ".join(f"{name}={describe(value)}" for name, value in self.arguments.items())
         return f"{self.function.name}({arguments})"
+
+
+def tasks_beside(history: Sequence[Call], timeline: Timeline) -> list[Execution]:
+    """Return the runs of tasks and schedules. A call with `at_most_once` has an id too."""
+    own = {run for call in history for run in call.attempts}
+    return [run for run in timeline.executions if run.task_id and run not in own]
 
 
 def arguments_of(payload: Any) -> dict[Any, Any]:

@@ -45,14 +45,14 @@ class Violation(NamedTuple):
         allowed: The answers that some order would explain.
         objections: Why the model has rejected the answer, if it judges answers.
         repeated: The functions whose further runs would explain the whole history.
-        is_matter_of_time: Whether a larger tolerance of the clock would explain it.
+        lateness_ns: A larger tolerance of the clock that would explain it, or 0.
     """
 
     call: Call
     allowed: list[str]
     objections: list[str]
     repeated: list[str]
-    is_matter_of_time: bool = False
+    lateness_ns: int = 0
 
 
 def judge_history(
@@ -77,7 +77,7 @@ def judge_history(
         _allowed_answers(model, holds, culprit, calls),
         list(dict.fromkeys(filter(None, objections))),
         _explaining_repeats(holds, history, repeats),
-        instants is not None and bool(_search(model, calls, HINT_STEPS, cache(instants.lenient))),
+        0 if instants is None else _explaining_lateness(model, instants, calls),
     )
 
 
@@ -141,6 +141,11 @@ def _allowed_answers(model: Model, holds: Holds, culprit: Call, calls: Sequence[
         if len(allowed) < MAX_ALLOWED_ANSWERS and holds([*others, replace(culprit, answer=answer)], HINT_STEPS):
             allowed.append(text)
     return allowed
+
+
+def _explaining_lateness(model: Model, instants: Instants, calls: Sequence[Call]) -> int:
+    is_explained = _search(model, calls, HINT_STEPS, cache(instants.lenient))
+    return instants.lenient_tolerance_ns if is_explained else 0
 
 
 def _explaining_repeats(holds: Holds, history: Sequence[Call], repeats: Collection[str]) -> list[str]:

@@ -22,7 +22,7 @@ from palm.testing.machine.callers import Callers
 from palm.testing.machine.clock import LEAD_S, TOGETHER_NS, Clock, Instants
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import Result
-from palm.testing.machine.history import Call, PastCall
+from palm.testing.machine.history import Call, PastCall, tasks_beside
 from palm.testing.machine.hypothesis_internals import is_abandoned
 from palm.testing.machine.linearizability import TOO_MANY_STEPS, Undecided, Violation, judge_history
 from palm.testing.machine.model_tally import ModelTally, Passed
@@ -407,6 +407,9 @@ class ModelMachine(PalmMachine):
             # Explanations name a run by its payload, which several functions may share.
             for run in call.attempts:
                 run.payload = str(call)
+        for run in tasks_beside(history, sim.timeline) if self._palm_clock else ():
+            if not run.payload.startswith(run.function):  # a sweeper's payload is often empty
+                run.payload = f"{run.function}({run.payload})"
         self._palm_injector.describe_injected()
         faults_began_ns = first_fault_ns(sim.timeline)
         for call in history:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from palm.errors import HandlerFailed
 from palm.sim.cluster import SimInstance
-from palm.sim.history import Interval
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.explain import explain
 from palm.sim.timeline.model import Timeline
@@ -45,10 +44,10 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
             "The usual fix is to save `self.message.id` and the answer in the same atomic write as the change.\n"
             f"If a second effect is acceptable, add `repeats = {{{names}}}` to the machine."
         )
-    if violation.is_matter_of_time:
+    if violation.lateness_ns:
         lines.append(
-            "An earlier or later expiry would explain the history. If a task or a sweeper does the expiring, "
-            "`palm_tolerance_s` must cover its delay, also after a fault. Double it if a call can renew overdue data."
+            f"An expiry up to {_describe_duration(violation.lateness_ns)} early or late would explain the history.\n"
+            "Raise `palm_tolerance_s` only if a task or a sweeper does the expiring, and may be that late."
         )
     report = _report(lines, call, history, timeline)
     if violation.repeated:
@@ -103,7 +102,9 @@ def _rows(culprit: Call | None, history: Sequence[Call], timeline: Timeline) -> 
     rows, last, short = [], None, ShortValues(history)
     for call in history:
         if call.wait is not None:
-            rows.append(_Row(call.wait.start, inf, None, f"*** a wait of {_describe_wait(call.wait)}"))
+            rows.append(
+                _Row(call.wait.start, inf, None, f"*** a wait of {_describe_duration(call.wait.end - call.wait.start)}")
+            )
         rows.append(_Row(call.called_ns, call.called, call.client, short.call(call)))
         if call.error is None:
             answer = short.answer(call)
@@ -123,9 +124,9 @@ def _rows(culprit: Call | None, history: Sequence[Call], timeline: Timeline) -> 
     return rows if last is None else rows[: rows.index(last) + 1]
 
 
-def _describe_wait(wait: Interval) -> str:
+def _describe_duration(duration_ns: int) -> str:
     """Return a text such as `30 d 1 min 2.5 s`."""
-    days, hours, minutes, seconds = _split(round(wait.end - wait.start, -8))
+    days, hours, minutes, seconds = _split(round(duration_ns, -8))
     parts = [(days, "d"), (hours, "h"), (minutes, "min"), (seconds, "s")]
     return " ".join(f"{count:g} {unit}" for count, unit in parts if count) or "0 s"
 

@@ -106,7 +106,7 @@ def test_tolerance_excuses_a_late_or_early_expiry(ttl_s, read_after_s, tolerance
         state = run_flag(*steps, ttl_s=ttl_s, palm_tolerance_s=tolerance_s)
         assert state.palm_history[1].answer is (ttl_s > 30)
     else:
-        with pytest.raises(AssertionError, match="An earlier or later expiry would explain the history"):
+        with pytest.raises(AssertionError, match="An expiry up to 15 s early or late would explain the history"):
             run_flag(*steps, ttl_s=ttl_s, palm_tolerance_s=tolerance_s)
 
 
@@ -115,6 +115,13 @@ def test_summary_names_a_tolerance_that_excuses_any_early_expiry(tolerance_s, is
     notes.take_notes()
     run_flag([call("set")], palm_tolerance_s=tolerance_s)
     assert ("excuses an immediate expiry" in "".join(notes.take_notes())) is is_named
+
+
+def test_report_suggests_a_larger_tolerance_for_a_late_task():
+    early = type("Early", (servers.Plan,), {"duration_s": servers.TRIAL_S - 20})
+    machine = variant(servers.TaskMachine, model=early, palm_tolerance_s=1)
+    with pytest.raises(AssertionError, match="Raise `palm_tolerance_s` only if a task"):
+        run(machine, [call("begin")], wait(servers.TRIAL_S - 10), calls(call("pay")), closing=PLAN_CLOSING)
 
 
 def test_clock_may_be_read_in_the_middle_of_a_long_wait():
@@ -179,7 +186,7 @@ def test_renewal_of_an_overdue_key_needs_twice_the_tolerance():
         machine = variant(FlagMachine, server=Renews, model=Sliding, palm_tolerance_s=tolerance_s)
         return run(machine, [call("set")], *[wait(54), calls(call("is_set"))] * 2, closing={})
 
-    with pytest.raises(AssertionError, match="Double it if a call can renew"):
+    with pytest.raises(AssertionError, match="An expiry up to 1 min early or late"):
         renew_twice(30)
     assert renew_twice(60)._palm_passed.undecided is None
 
@@ -459,6 +466,7 @@ def test_failure_is_shrunk_shown_saved_and_can_be_pasted(monkeypatch):
     table = str(error).split("\n\n")[1].splitlines()
     assert any(row.lstrip().startswith("0:00:00.") and "*** a wait of 30 d" in row for row in table)
     assert table[-1].startswith("30 d 0:00:") and table[-1].endswith("<== WRONG")
+    assert "`ends_a_paid_plan.end(" in str(error)
     assert len(code_of(error).splitlines()) == 5
     with pytest.raises(AssertionError) as pasted:
         exec(code_of(error), {"Machine": machine})
