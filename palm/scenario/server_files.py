@@ -20,7 +20,7 @@ from palm.scenario import fakes
 from palm.sim.services.service import directory_of
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.patching.patches import patched
-from palm.sim.user_code.processes.error_classes import SCRIPT_PREFIX, record_load
+from palm.sim.user_code.processes.error_classes import SCRIPT_PREFIX, record_load, recording_definitions
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error, is_user_file
 from palm.wire.schemas import allow_schema_conflicts
@@ -110,6 +110,7 @@ def _load(path: Path, seed: int, before_running: Callable[[ModuleType], None] = 
             _importable_siblings(path.parent, root, package),
             allow_schema_conflicts(),
             as_script(path),
+            recording_definitions(module),
         ):
             spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error

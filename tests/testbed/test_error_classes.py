@@ -237,3 +237,73 @@ def test_restarts_upgrades_and_programs_keep_their_classes(tmp_path):
     for seed in range(2):  # the first run's classes still exist in the second
         result = simulation.run(load(tmp_path / "shop.yaml"), seed)
         assert result.verdict is Verdict.HOLDS, result.checks
+
+
+TABLE = """
+def define():
+    class Local(palm.ApplicationError):
+        status = 410
+    return Local
+
+BY_NAME = {"made": type("Made", (palm.ApplicationError,), {"status": 409}), "local": define()}
+"""
+USERS_OF_TABLE = """
+from table import BY_NAME
+
+class Stock(palm.RegisteredServer):
+    def take(self, name: str) -> str:
+        raise BY_NAME[name]("no")
+
+class Desk(palm.RegisteredServer):
+    def ask(self, number: int) -> int:
+        for name, kind in BY_NAME.items():
+            try:
+                self.call("stock.take", name)
+            except kind:
+                pass
+        return number
+"""
+
+
+@pytest.mark.parametrize("names", [("stock", "desk"), ("desk", "stock")])
+def test_classes_that_only_a_dict_holds_are_caught(tmp_path, names):
+    (tmp_path / "table.py").write_text(HEAD + TABLE)
+    (tmp_path / "users.py").write_text(HEAD + USERS_OF_TABLE)
+    (tmp_path / "questions.py").write_text("def keeps_results(history):\n    pass\n")
+    servers = {name: {"run": f"users.py:{name.title()}", "host": "one"} for name in names}
+    job = {"id": "main", "client": "edge", "route": ["desk.ask"], "messages": {"count": 1, "payload": "numbers"}}
+    (path := tmp_path / "s.yaml").write_text(SCENARIO.format(servers=json.dumps(servers), load=json.dumps([job])))
+    result = simulation.run(load(path), 1)
+    assert result.ledger.delivered == 1, result.history.received
+
+
+FAKE_WITH_PROGRAM = """
+from faults import SoldOut
+
+def bank(environ, start_response):
+    return []
+
+def main(client):
+    try:
+        client.call("stock.take", "sold_out")
+    except SoldOut:
+        pass
+"""
+FAKE_SCENARIO = """
+palm: scenario/1
+name: fake
+about: A program in the file of a fake catches the class that this file has imported.
+clock: {limit: 100s, settle: 30s}
+world:
+  hosts: {edge: , one: }
+  services: {bank: {url: "https://bank.example", run: "outside.py:bank"}}
+  servers: {stock: {run: "sharing_stock.py:Stock", host: one}}
+programs: [{id: buyer, host: edge, run: "outside.py:main"}]
+"""
+
+
+def test_program_in_the_file_of_a_fake_catches_a_shared_class(folder):
+    (folder / "outside.py").write_text(FAKE_WITH_PROGRAM)
+    (path := folder / "fake.yaml").write_text(FAKE_SCENARIO)
+    result = simulation.run(load(path), 1)
+    assert result.verdict is Verdict.HOLDS, result.checks

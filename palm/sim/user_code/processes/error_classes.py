@@ -28,12 +28,23 @@ SCRIPT_PREFIX = "palm_scenario_"
 _SCRIPT = re.compile(rf"^[\w.]*\b{SCRIPT_PREFIX}\w+(?=:)")
 _loads: list[tuple[object, Mapping[str, ModuleType]]] = []
 """Each class or function that has been loaded from a scenario's file, with its own copies of the modules."""
+_defined_by: dict[ModuleType, list[type]] = {}
+"""The error classes that were defined while each copy of a scenario's file was executed, including its imports."""
 _receivers: list[ProcessState] = []
 
 
 def install(patches: Patches) -> None:
     patches.wrap(application_errors, "new_error", _for_the_caller)
-    patches.undo.append(_loads.clear)
+    patches.undo += [_loads.clear, _defined_by.clear]
+
+
+@contextmanager
+def recording_definitions(module: ModuleType) -> Iterator[None]:
+    """Record the error classes that the `with` block defines for a file, even if no variable names them."""
+    before = {id(kind): kind for kind in subclasses_of(ApplicationError)}
+    yield
+    if defined := [kind for kind in subclasses_of(ApplicationError) if id(kind) not in before]:
+        _defined_by[module] = defined
 
 
 def record_load(entry_point: object, modules: Iterable[ModuleType]) -> None:
@@ -98,6 +109,8 @@ def _classes_at_start(entry_points: tuple[object, ...]) -> dict[str, type]:
     found = [kind for kind in classes if _is_in_library(kind)]
     found += [kind for kind in classes if "<locals>" in kind.__qualname__ and kind.__module__ in modules]
     found += _error_classes_in(modules.values(), classes)
+    # These win, because a name in `sys.modules` may lead to another process's copy of the module.
+    found += [kind for module in modules.values() for kind in _defined_by.get(module, ())]
     return {_as_in_real_process(path_of(kind)): kind for kind in found}
 
 
