@@ -421,8 +421,8 @@ class _Caller:
         [retried] = self._call_all([answer.call])
         drops = {point.fault for point in plan.points} & {"refuse", "lose-reply"}
         if drops and retried.error and _CLOSED_CONNECTION.search(retried.value):
-            # A refusal raises from the transport's `write`, which a real one never does. SQLAlchemy therefore keeps an
-            # asyncpg connection that it would have replaced. A lost reply shows what it really does.
+            # A refusal raises from the transport's `write`, which a real one never does. If the request has bypassed
+            # SQLAlchemy's `handle_error`, it keeps the asyncpg connection. A lost reply shows what it really does.
             if "lose-reply" in drops or ASYNCPG_DIALECT not in retried.value:
                 self._trial.stale_connection = f"{retried.error}: {retried.value}"
             # The closed connection would hide what the retry does on a working instance.
