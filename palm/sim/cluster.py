@@ -622,6 +622,8 @@ class Cluster:
 
     def holds_only_jobs_of_killed_clients(self) -> bool:
         """Whether instances hold state for finished jobs, and the client of every such job has been killed."""
+        if any(map(held_by_client, self.engines.values())):
+            return False  # a job is unfinished
         still_open = self._open_jobs()
         clients: set[Peer] = set()
         for instance in self.all_instances:

@@ -93,6 +93,12 @@ class ClientProcess:
                 self._agent.faults.add_hits(f"cancel {argument}", count)
             case "open":
                 channel.send(open=[job for engine in self._engines for job in open_jobs(engine)])
+            case "clients":
+                channel.send(clients=[engine.host.transport.peer for engine in self._engines])
+            case "held_for":
+                channel.send(
+                    held_for=[engine.host.transport.peer for engine in self._engines if held_by_client(engine)]
+                )
             case "held":
                 for item in self._loads:
                     item.update_ledger()

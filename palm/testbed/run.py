@@ -132,7 +132,7 @@ def run_real(
         checks=tuple(checks),
         skipped=(*ignored_settings(scaled_scenario), *_unaffected_calls(testbed)),
         refused=tuple(testbed.refused),
-        ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
+        ledger=Ledger(*(sum(column) for column in zip(*history.counts.values(), strict=True))),
         history=history,
         repeated=repeated,
         notes=(*testbed.notes, *notes_on_services(scenario), *notes_of(checks)),
@@ -199,7 +199,7 @@ async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> Hi
         testbed.notes += describe_partial_steps(scenario, script, testbed.collector)
         history = _history(scenario, testbed, script, left_open)
         has_kill = any(entry.kind is EntryKind.CRASHED for entry in history.entries)
-        if left_open and has_kill and checks_orphans(scenario):
+        if left_open and has_kill and checks_orphans(scenario) and await testbed.holds_only_jobs_of_killed_clients():
             return replace(history, left_open=await _left_open_after_killed_callers_expire(testbed))
         return history
     finally:
@@ -265,10 +265,10 @@ def _history(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSl
         seed=testbed.clock.seed,
         active=script.intervals(),
         touched=script.affected_counts(),
-        counts=testbed.collector.ledgers,
+        counts=dict(testbed.collector.ledgers),  # a copy, because the wait for `no-orphans` gets later reports
         sizes=testbed.sizes,
         results={job: results_of(outcomes) for job, outcomes in testbed.collector.received.items()},
-        received=testbed.collector.received,
+        received=dict(testbed.collector.received),
         operations=testbed.collector.operations,
         left_open=left_open,
     )

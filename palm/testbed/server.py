@@ -17,6 +17,7 @@ from palm.errors import NameTaken, RegistryError, StartFailed
 from palm.net.client_world import NetWorld
 from palm.ports.child import Child, ChildConfig, Parent, StartChild
 from palm.ports.journal import Journal
+from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
@@ -28,7 +29,7 @@ from palm.scenario.actions.services import ServiceDown
 from palm.server.dispatching import start_dispatcher
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
-from palm.sim.leaks import held_by_instance, open_jobs
+from palm.sim.leaks import clients_of_held_jobs, held_by_instance, open_jobs
 from palm.sim.repeats import RepeatInstrument
 from palm.testbed.agent import Agent
 from palm.testbed.child import Settings, load_code, start_child
@@ -178,13 +179,20 @@ class ServerProcess:
         self._nested_worlds.append(world)
         return world
 
+    def _engines(self) -> list[ClientEngine]:
+        return [world.engine for world in self._nested_worlds if world.engine is not None]
+
     def _on_command(self, command: str, argument: Any) -> None:
         match command:
             case "drain":
                 self._start_drain()
             case "open":
-                engines = [world.engine for world in self._nested_worlds if world.engine is not None]
-                self._agent.channel.send(open=[job for engine in engines for job in open_jobs(engine)])
+                self._agent.channel.send(open=[job for engine in self._engines() for job in open_jobs(engine)])
+            case "clients":
+                self._agent.channel.send(clients=[engine.host.transport.peer for engine in self._engines()])
+            case "held_for":
+                clients = set() if self._instance is None else clients_of_held_jobs(self._instance, set(argument))
+                self._agent.channel.send(held_for=list(clients))
             case "held":
                 name, instance = self._agent.config.name, self._instance
                 held = [] if instance is None else held_by_instance(name, instance, set(argument))

@@ -157,6 +157,14 @@ class RealTestbed:
         still_open = [job for child in running for job in await child.query("open", True)]
         return [leak for child in running for leak in await child.query("held", still_open)]
 
+    async def holds_only_jobs_of_killed_clients(self) -> bool:
+        """Whether processes hold state for jobs, and none of those jobs' clients is in a running process."""
+        running = [child for child in self._started.values() if child.is_up]
+        still_open = [job for child in running for job in await child.query("open", True)]
+        held_for = {client for child in running for client in await child.query("held_for", still_open)}
+        alive = {client for child in running for client in await child.query("clients", True)}
+        return bool(held_for) and held_for.isdisjoint(alive)
+
     async def close(self) -> None:
         """Stop all processes and etcd, and delete etcd's data."""
         for child in self._started.values():
@@ -373,7 +381,7 @@ class RealTestbed:
                 self.refused.append(f"{child.slot.name}: {body}")
             case "failed":
                 self._fail(body)
-            case "open" | "held":
+            case "open" | "held" | "held_for" | "clients":
                 child.replies.put_nowait(body)
             case _:
                 self.collector.on_report(child.peer, kind, body)

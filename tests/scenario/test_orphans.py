@@ -141,3 +141,27 @@ def test_killed_server_leaves_no_orphans_on_real_processes(tmp_path):
     with cheap_processes():
         result = run_real(load(path), str(path), 1, command=COMMAND)
     assert result.verdict is Verdict.HOLDS, result.checks
+
+
+def loaded_file(folder, fault, *, route, limit):
+    """Write a scenario with a job of 200 messages instead of a program."""
+    text = SCENARIO.format(program="calls", fault=fault, at_ms=700, checks="{check: no-orphans}")
+    program = 'programs:\n  - {id: job, host: edge, run: "maths.py:calls"}'
+    job = f"load: [{{id: main, client: edge, route: [{route}], messages: {{count: 200, payload: numbers}}}}]"
+    (folder / "maths.py").write_text(CODE)
+    path = folder / "s.yaml"
+    path.write_text(text.replace(program, job).replace("limit: 40s, settle: 20s", f"limit: {limit}, settle: 1s"))
+    return path
+
+
+def test_job_that_is_unfinished_at_the_limit_gets_no_more_time(tmp_path):
+    result = simulation.run(load(loaded_file(tmp_path, KILL_SERVER, route="outer.ask", limit="20s")), 1)
+    assert "job 1 of client@edge holds" in orphans(result).why
+
+
+def test_kill_gives_an_unfinished_job_no_more_time_on_real_processes(tmp_path):
+    path = loaded_file(tmp_path, "crash, who: inner", route="outer.square", limit="2s")
+    with cheap_processes():
+        result = run_real(load(path), str(path), 1, command=COMMAND)
+    assert [check.check for check in result.checks if check.verdict is Verdict.BROKEN] == ["no-orphans"]
+    assert result.ledger.in_flight > 0
