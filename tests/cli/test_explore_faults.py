@@ -255,6 +255,11 @@ PASSED_ON = {
         {"options": "batch=3", "hint": "list[int]", "returns": "list[int]", "job": "window: 3"},
     ),
     "refusal of an enqueue": ("refuse", ["self.enqueue('stock.take', number)"], {}),
+    "refusal of an enqueue in a coroutine": (
+        "refuse",
+        ["await self.aenqueue('stock.take', number)"],
+        {"define": "async def"},
+    ),
     "refusal in a generator": ("refuse", ["yield 1", PUSH, "yield 2"], GENERATOR),
     "timeout while a refusal is retried": (
         "refuse",
@@ -266,6 +271,11 @@ PASSED_ON = {
     "refusal in a child process": ("refuse", [TAKE], {"options": "process=True"}),
     "timeout of a driver": ("delay", [IMPATIENT], {}),
     "timeout of the function": ("delay", [ASYNC_PUSH], {"define": "async def", "options": "timeout=1"}),
+    "timeout of a slow function": (
+        "delay",
+        [ASYNC_PUSH, "await asyncio.sleep(7)"],
+        {"define": "async def", "options": "timeout=8", "count": 1},
+    ),
     "timeout of a call": ("delay", ["self.call('stock.take', number, timeout=1)"], {"stock": TAKE}),
     "timeout of a called function": (
         "delay",
@@ -302,6 +312,12 @@ def test_refusal_leaves_no_dead_connection_in_a_pool_of_sqlalchemy(tmp_path, exp
 
 KEEPS_FAILING = "assert not self.__dict__.get('busy'); self.busy = True", PUSH, "self.busy = False"
 ONLY_ONCE = "assert self.__dict__.setdefault('seen', {}).setdefault(number, me := object()) is me"
+RING = """
+async def ring(bell):
+    await asyncio.sleep(1)
+    async with bell:
+        bell.notify()
+"""
 NOT_EXPLAINED = {
     "later messages fail too": ("refuse", KEEPS_FAILING, {}),
     "the retry fails in another way": ("refuse", [ONLY_ONCE, PUSH], {"options": "retries=1"}),
@@ -326,6 +342,15 @@ NOT_EXPLAINED = {
         ["if self.__dict__.get('busy'): raise TimeoutError", "self.busy = True", IMPATIENT, "self.busy = False"],
         {"job": "rate: 20/m", "count": 2},
     ),
+    "the call misses its notification": (
+        "delay",
+        [
+            "bell = asyncio.Condition(); ringing = asyncio.create_task(ring(bell))",
+            ASYNC_PUSH,
+            "async with bell: await asyncio.wait_for(bell.wait(), 8)",
+        ],
+        {"define": "async def", "count": 1, "more": RING},
+    ),
     "a task fails": ("refuse", ["self.enqueue('stock.take', number).result()"], {"stock": TAKE, "count": 1}),
 }
 
@@ -335,6 +360,18 @@ def test_error_that_the_fault_does_not_explain_is_a_failure(name, tmp_path, expl
     kind, body, parts = NOT_EXPLAINED[name]
     code, output = explore(write(tmp_path, *body, checks=EXACTLY_ONCE, **parts), kind)
     assert code == 1 and "BROKEN  exactly-once" in output and "fails as it is written" not in output
+
+
+@pytest.mark.parametrize("kind", ["delay", "refuse"])
+@pytest.mark.parametrize(("options", "wait_s"), [("timeout=8", None), ("", 8)])
+@pytest.mark.parametrize("has_leak", [True, False])
+def test_timeouts_behind_a_leaked_lock_are_not_excused(kind, options, wait_s, has_leak, tmp_path, explore):
+    acquire = f"await asyncio.wait_for(self.lock.acquire(), {wait_s})"
+    body = acquire, f"try: await asyncio.to_thread(lambda: {IMPATIENT})"
+    body += ("except KeyError: pass", "self.lock.release()") if has_leak else ("finally: self.lock.release()",)
+    parts = {"define": "async def", "start": "self.lock = asyncio.Lock()", "options": options}
+    code, output = explore(write(tmp_path, *body, count=2, job="window: 2", checks=EXACTLY_ONCE, **parts), kind)
+    assert code == has_leak and ("which excused exactly-once" in output) != has_leak
 
 
 @pytest.mark.parametrize(("factor", "excused"), [(1, ["results"]), (10, [])])
@@ -373,6 +410,47 @@ def test_program_may_raise_the_error_of_its_call(call, expected_code, tmp_path, 
     code, output = explore(write(tmp_path, PUSH, work=PROGRAM, more=f"def main(client): {call}"), "refuse")
     assert code == expected_code and ("which excused program" in output) == (not code)
     assert "fails as it is written" not in output
+
+
+HANDLING_PROGRAM = """
+def main(client):
+    try:
+        client.call('shop.order', 1)
+    except palm.errors.HandlerFailed:
+        {}
+"""
+
+
+@pytest.mark.parametrize(
+    ("handler", "expected_code"),
+    [("raise", 0), ("client.call('shop.order', 1)", 1), ("raise RuntimeError('not refunded')", 1)],
+)
+def test_program_is_excused_only_for_the_error_of_the_fault(handler, expected_code, tmp_path, explore):
+    file = write(tmp_path, *KEEPS_FAILING, work=PROGRAM, more=HANDLING_PROGRAM.format(handler))
+    code, output = explore(file, "refuse")
+    assert code == expected_code and ("BROKEN  refused at" in output) == bool(code)
+
+
+RACING_PROGRAM = """
+def main(client):
+    client.enqueue('shop.order', 1)
+    connect().set('input', 1)
+    time.sleep(3)
+    if not numbers('log'):
+        raise TimeoutError('the order never ended')
+"""
+
+
+def test_timeout_of_a_program_after_an_answered_request_is_a_bug(tmp_path, explore):
+    file = write(tmp_path, "time.sleep(1)", f"self.cache.get('input') and {PUSH}", work=PROGRAM, more=RACING_PROGRAM)
+    code, output = explore(file, "delay")
+    assert code == 1 and "BROKEN  delayed at SET" in output
+
+
+def test_start_that_fails_after_an_answered_request_is_a_bug(tmp_path, explore):
+    start = "self.cache.set('lease', 1, ex=2); self.cache.ping(); assert self.cache.get('lease')"
+    code, output = explore(write(tmp_path, "pass", start=start, checks=EXACTLY_ONCE, count=1), "delay")
+    assert code == 1 and "BROKEN  delayed at PING" in output
 
 
 @pytest.mark.parametrize(("options", "arguments"), [("timeout=1", ""), ("", ", deadline=1")])

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import takewhile
 from typing import NamedTuple
 
 from palm import errors
@@ -20,7 +21,7 @@ from palm.scenario.expectations import CHECKS, ExactlyOnce, ExpectedResults, Goo
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.sim.history import Entry, EntryKind, History, belongs_to_job
-from palm.sim.kernel import FOREVER
+from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.timeline.expected_errors import RECOVERY_NS, FaultSpan, has_own_error, is_timeout, may_raise
 from palm.sim.timeline.model import Execution
 
@@ -31,6 +32,8 @@ _NEEDS_ENOUGH_RESULTS = ("in-order", "per-key-order", "latency")
 """The checks that are inconclusive if too few results were delivered."""
 _FAILURES = (EntryKind.FAILED, EntryKind.EXPIRED)
 _HANDLER_FAILED = errors.HandlerFailed.__name__
+_CANCELLATION_NS = NANOSECONDS // 2
+"""A caller that gets an error may cancel its other calls. Those that end this soon after a fault were not stuck."""
 
 
 class FailedMessage(NamedTuple):
@@ -55,6 +58,7 @@ class Excuses:
         entries = history.entries
         self._sent_ns = {(entry.job, entry.sequence): entry.at for entry in entries if entry.kind is EntryKind.SENT}
         self._failures = [entry for entry in entries if entry.kind in _FAILURES and entry.at >= fault.at_ns]
+        self._is_stuck = self._has_stuck_function()
         self._explained = self._find_explained_calls()
         self._ends = self._find_explained_ends()
         self._in_programs = self._find_failures_in_programs()
@@ -63,6 +67,8 @@ class Excuses:
 
     def covers(self, check: CheckResult, scenario: Scenario, result: Result, counts: ResultCounts) -> bool:
         """Whether a check that does not hold would hold if the failed messages had their results."""
+        if self._is_stuck:
+            return False
         if check.check == "program":
             return self._covers_program(check.subject, result.program_errors.get(check.subject, ()))
         if not self._ends:
@@ -78,13 +84,26 @@ class Excuses:
     # -- checks -------------------------------------------------------------------------------------------------------
 
     def _covers_program(self, name: str, error_types: tuple[str, ...]) -> bool:
-        if not error_types or error_types[0] == AssertionError.__name__:
-            return False  # a program's assertion is a custom check
+        # Any other exception is like a failed custom check, even if the program raises it while handling a failure.
+        own_types = list(takewhile(lambda kind: kind != object.__name__, error_types))
+        if errors.MessageFailed.__name__ not in own_types:
+            return False
+        # The program may have handled the error that the fault has caused, so only its last one counts.
+        last = self._last_error_of(name)
+        if last is not None and last not in self._explained:
+            return False
         is_hit = any(caller == name for caller, _ in self._trace.hit) and self._has_refused_middleware()
         has_failed_call = is_hit or any(failed.caller == name for failed in self._in_programs)
-        if has_failed_call and _HANDLER_FAILED in error_types:
+        if has_failed_call and _HANDLER_FAILED in own_types:
             return True
-        return errors.MessageFailed.__name__ in error_types and self._has_timed_out_call_of(name)
+        return self._has_timed_out_call_of(name)
+
+    def _last_error_of(self, program: str) -> Execution | None:
+        """Return the last call of a program that has raised since the fault."""
+        messages = self._calls_by_message(Sender.PROGRAM)
+        calls = [call for (caller, _), calls in messages.items() if caller == program for call in calls]
+        raised = [call for call in calls if has_own_error(call) and (call.ended_ns or 0) >= self._fault.at_ns]
+        return max(raised, key=lambda call: call.ended_ns or 0, default=None)
 
     def _has_timed_out_call_of(self, program: str) -> bool:
         """Whether the last failure outside the load is a timeout, and the fault has held up a call of the program."""
@@ -198,7 +217,7 @@ class Excuses:
         callers_left = {call: len(self._trace.messages[call]) for call in nested}
         has_middleware_error = self._trace.hit_sender is Sender.SERVER and self._has_refused_middleware()
         for call in sorted(filter(has_own_error, self._executions), key=lambda call: call.ended_ns or 0):
-            if may_raise(call, self._fault):
+            if may_raise(call, self._fault) or self._has_refused_commit(call):
                 explained.add(call)
                 continue
             if _HANDLER_FAILED not in call.error_types:
@@ -212,6 +231,29 @@ class Excuses:
                 has_middleware_error = False
                 explained.add(call)
         return explained
+
+    def _has_stuck_function(self) -> bool:
+        """Whether a function of the instance that was hit has only timed out since, as when an error leaks a lock.
+
+        Messages that wait behind the fault may time out too, but only for as long again as the fault has lasted.
+        """
+        fault, hit = self._fault, self._fault.execution
+        if hit is None:
+            return False
+        later = [call for call in self._executions if call.instance == hit.instance]
+        later = [call for call in later if (call.ended_ns or 0) > fault.end_ns]
+        working = {call.function for call in later if call.outcome == "returned"}
+        late_ns = fault.end_ns + max(fault.end_ns - fault.at_ns, _CANCELLATION_NS)
+        late = [call for call in later if (call.ended_ns or 0) > late_ns and call.function not in working]
+        return any(map(has_given_up, late))
+
+    def _has_refused_commit(self, call: Execution) -> bool:
+        """Whether a call has raised the journal's refusal. The commit of `aenqueue` belongs to no single call."""
+        step = self._trace.step
+        if self._fault.name != "refuse" or step is None or not step.is_journal:
+            return False
+        was_waiting = call.instance == step.instance and _is_during(self._fault.at_ns, call)
+        return was_waiting and errors.JournalError.__name__ in call.error_types
 
     def _has_timed_out(self, inner: Execution, caller: Execution) -> bool:
         """Whether a delay has kept a nested call running until its caller failed, or until it was cancelled."""
@@ -234,6 +276,11 @@ class Excuses:
 def _is_timeout(end: Entry) -> bool:
     kind, _, _ = end.detail.partition(":")  # a history has an error only in the form `Kind: text`
     return end.kind is EntryKind.EXPIRED or is_timeout([kind], "")
+
+
+def has_given_up(call: Execution) -> bool:
+    """Whether a call was cancelled, or has raised a timeout."""
+    return call.outcome == "raised" and (not has_own_error(call) or is_timeout(call.error_types, call.result))
 
 
 def _is_during(time_ns: int, call: Execution) -> bool:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from palm import errors
-from palm.lab.faults.excuses import Excuses, FailedMessage, ResultCounts
+from palm.lab.faults.excuses import Excuses, FailedMessage, ResultCounts, has_given_up
 from palm.lab.faults.kinds import FaultKind
 from palm.lab.faults.step import Fault, Witness
 from palm.lab.faults.tracing import Trace
@@ -18,7 +18,7 @@ from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.run.simulation import Result, RunFailed, try_run
 from palm.scenario.scenario import Scenario, parse
 from palm.sim.history import History
-from palm.sim.timeline.expected_errors import is_timeout
+from palm.sim.timeline.expected_errors import FaultSpan, is_timeout
 from palm.sim.timeline.explain import explain
 from palm.sim.timeline.model import Timeline
 
@@ -103,6 +103,8 @@ def _judge(task: SweepTask, fault: Fault, counts: ResultCounts) -> Outcome:
     )
     if fault.kind.is_kill or not outcome.has_happened or not outcome.exit_code:
         return outcome
+    if witness.was_answered:  # any error that has followed is the user's own, as after a race
+        return _with_excuses(outcome, scenario, counts)
     # A supervisor would restart these processes, but a scenario does not.
     if witness.start_error is not None:
         reason = f"the instance failed to start, and a scenario does not restart it: {witness.start_error}"
@@ -123,6 +125,8 @@ def _with_excuses(outcome: Outcome, scenario: Scenario, counts: ResultCounts) ->
     result, trace = _run_traced(outcome.task, outcome.fault)
     if trace.span is None or failed_targets(result) != outcome.broken:
         return outcome
+    if trace.was_answered and _has_waited_in_vain(outcome, trace.span):
+        return outcome
     excuses = Excuses(trace, trace.span, result.history)
     outcome = replace(outcome, failed=tuple(excuses.failed))
     if outcome.result is None or isinstance(result, RunFailed):
@@ -137,6 +141,21 @@ def _with_excuses(outcome: Outcome, scenario: Scenario, counts: ResultCounts) ->
         broken=[Target(check.check, check.subject) for check in others if check.verdict is Verdict.BROKEN],
         excused=excused,
     )
+
+
+def _has_waited_in_vain(outcome: Outcome, fault: FaultSpan) -> bool:
+    """Whether the delayed call has timed out long after it should have ended, as when it has missed a notification."""
+    call = fault.execution
+    if call is None or call.ended_ns is None or not has_given_up(call):
+        return False
+    # After its delay, the call may wait as long again behind the messages that have overtaken it.
+    lost_ns = 2 * (fault.until_ns - fault.at_ns)
+    if call.ended_ns <= fault.at_ns + lost_ns:
+        return False
+    for usual in trace_without_fault(outcome).executions:
+        if (usual.instance, usual.began_ns, usual.payload) == (call.instance, call.began_ns, call.payload):
+            return usual.ended_ns is not None and call.ended_ns > usual.ended_ns + lost_ns
+    return False
 
 
 def _run_traced(task: SweepTask, fault: Fault) -> tuple[Result | RunFailed, Trace]:

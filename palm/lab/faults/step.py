@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ have time to expire, but a scenario with a limit of a day must not run that long
 DELAY_MS = 2500
 """Long enough for other messages to overtake, and shorter than the usual timeouts of 3 s and more."""
 
+_NO_ANSWER = re.compile(r"|(raised|connection refused|no reply)\b.*", re.DOTALL)
 _SETTINGS = {
     FaultKind.KILL: "fault: crash, by: 1s",
     FaultKind.KILL_PROGRAM: "fault: crash, by: 1s",
@@ -93,6 +95,7 @@ class Witness:
 
     Attributes:
         location: The location of the operation that the step has selected, if any.
+        was_answered: Whether that operation has finished, and neither was refused nor timed out.
         start_error: The error of an instance that the fault has hit while it started, if it has failed to start.
     """
 
@@ -102,13 +105,16 @@ class Witness:
     @contextmanager
     def watch(self, cluster: Cluster, folder: Path | None) -> Iterator[None]:
         self.location: Location | None = None
+        self.was_answered = False
         self.start_error: str | None = None
         self._cluster = cluster
+        self._effect: Effect | None = None
         self._unfinished: dict[Effect, Location] = {}
         self._matches = 0
         self._starting: SimInstance | None = None
         with following_places():
             yield
+        self.was_answered = self._effect is not None and not _NO_ANSWER.fullmatch(self._effect.outcome)
         if self._starting is not None and self._starting in cluster.failed_starts():
             self.start_error = one_line(str(self._starting.refused))
 
@@ -134,7 +140,7 @@ class Witness:
         was_killed = not effect.process.alive
         if was_killed != fault.kind.is_kill:  # the step has expired, or another step's kill has left nothing to delay
             return
-        self.location = location
+        self.location, self._effect = location, effect
         if not was_killed and is_starting(effect, self._cluster):
             self._starting = instance_of(effect, self._cluster)
         self.on_fault(effect)
