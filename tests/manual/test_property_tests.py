@@ -77,6 +77,51 @@ def test_model_of_the_guide_finds_the_bug_and_gives_the_shown_report(tmp_path: P
     assert report in command(tmp_path, "steps").stderr
 
 
+BOOKINGS = """
+import json, urllib.request
+import palm
+from hypothesis import strategies as st
+from palm.testing import ModelMachine
+
+class SoldOut(palm.ApplicationError):
+    status = 409
+
+class Bookings(palm.RegisteredServer):
+    @palm.rpc
+    def book(self) -> None:
+        if self.store.increment("booked") > 2:
+            raise SoldOut("full")
+
+    @palm.rpc
+    def pay(self) -> None:
+        headers = {"Idempotency-Key": self.message.id}
+        urllib.request.urlopen(urllib.request.Request("https://payments.example", b"{}", headers)).close()
+
+exec(open("guide.py").read())
+Seats.pay = lambda self: None
+
+class BookingsUnderFaults(ModelMachine):
+    server, model = Bookings, Seats
+    calls = {"book": st.just({}), "pay": st.just({})}
+    palm_setup, judge = palm_setup, judge
+
+state = BookingsUnderFaults()
+calls = [(0, function, {}, None) for function in ["book", "book", "book", "pay"]]
+state.begin(seed=0, calls=calls, closing={"book": {}, "pay": {}})
+state.teardown()
+assert state.provider.charges
+"""
+
+
+def test_refusing_model_and_fake_provider_of_the_guide_accept_a_correct_server(tmp_path: Path) -> None:
+    blocks = [text for _, text in code_blocks(GUIDE.read_text(encoding="utf-8"))]
+    shown = [text for text in blocks if text.startswith(("class Seats", "class FakeProvider"))]
+    (tmp_path / "guide.py").write_text("\n".join(shown))
+    (tmp_path / "steps.py").write_text(BOOKINGS)
+    done = command(tmp_path, "steps")
+    assert done.returncode == 0, done.stderr
+
+
 SHRUNK_STEPS_OF_THE_README = """
 from test_likes import LikesUnderFaults
 

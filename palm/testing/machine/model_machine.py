@@ -90,7 +90,7 @@ class ModelMachine(PalmMachine):
             delayed like its own, so that their races show. They are never killed or frozen.
         palm_durations: The durations after which things expire, as seconds or `timedelta`. If there are any, the
             examples wait for them, and a model's method with a parameter `now` gets the `time.time()` of its call.
-        palm_tolerance_s: By how many seconds an expiry may be late or early. Defaults to 1, but a sweeper needs more.
+        palm_tolerance_s: By how many seconds an expiry may be late or early. Defaults to 1, but a cleanup needs more.
         palm_history: For `judge`, all calls in the order of their starts, including the final ones. Each is a named
             tuple of `function`, `payload` and `answer`, which is the result, an `ApplicationError` or a `LostAnswer`.
             Its `has_answer` is False for a `LostAnswer`, and its `has_result` is True only for a result.
