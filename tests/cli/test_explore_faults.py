@@ -245,7 +245,28 @@ MIDDLEWARE = """
         yield
         connect().set('after', 1)
 """
+FLUSHER = """
+from concurrent.futures import Future
+
+def flush(waiting):
+    time.sleep(1)
+    try:
+        connect().rpush('log', len(waiting))
+    except redis.RedisError as error:
+        [future.set_exception({}) for future in waiting]
+    else:
+        [future.set_result(None) for future in waiting]
+"""
+START_FLUSH = "threading.Thread(target=flush, args=[self.waiting]).start()"
+WAIT_FOR_FLUSH = "self.waiting.append(future := Future())", "future.result()"
+FLUSHED = {"start": f"self.waiting = []; {START_FLUSH}", "options": "concurrency=3", "job": "window: 3"}
 PASSED_ON = {
+    "refusal of a background flush": ("refuse", WAIT_FOR_FLUSH, FLUSHED | {"more": FLUSHER.format("error")}),
+    "refusal of a flush that the first call starts": (
+        "refuse",
+        [f"self.waiting or {START_FLUSH}", *WAIT_FOR_FLUSH],
+        FLUSHED | {"start": "self.waiting = []", "more": FLUSHER.format("error")},
+    ),
     "refusal": ("refuse", [PUSH], {}),
     "refusal as another error": ("refuse", ["try: " + PUSH, "except redis.RedisError: raise KeyError(1)"], {}),
     "refusal in a called server": ("refuse", ["self.call('stock.take', number)"], {"stock": TAKE}),
@@ -319,6 +340,7 @@ async def ring(bell):
         bell.notify()
 """
 NOT_EXPLAINED = {
+    "a flush passes another error on": ("refuse", WAIT_FOR_FLUSH, FLUSHED | {"more": FLUSHER.format("KeyError()")}),
     "later messages fail too": ("refuse", KEEPS_FAILING, {}),
     "the retry fails in another way": ("refuse", [ONLY_ONCE, PUSH], {"options": "retries=1"}),
     "a race raises": ("delay", [f"assert {PUSH} == number + 1"], {"job": "rate: 2/s", "hosts": "one, two"}),
@@ -372,6 +394,7 @@ def test_timeouts_behind_a_leaked_lock_are_not_excused(kind, options, wait_s, ha
     parts = {"define": "async def", "start": "self.lock = asyncio.Lock()", "options": options}
     code, output = explore(write(tmp_path, *body, count=2, job="window: 2", checks=EXACTLY_ONCE, **parts), kind)
     assert code == has_leak and ("which excused exactly-once" in output) != has_leak
+    assert ("the failure of message 1 of main" in output) == has_leak
 
 
 @pytest.mark.parametrize(("factor", "excused"), [(1, ["results"]), (10, [])])
@@ -381,6 +404,14 @@ def test_results_may_lack_only_those_of_the_failed_message(factor, excused, tmp_
     file = write(tmp_path, *body, checks=", {check: results, job: main, file: expected.txt}", **GENERATOR)
     _, report = explore(file, "refuse", "--json")
     assert report["faults"][0]["excused"] == excused
+
+
+def test_message_may_not_return_the_result_of_the_failed_one(tmp_path, explore):
+    (tmp_path / "expected.txt").write_text("0\n1\n2\n")
+    body = "self.replies.append(number)", PUSH, "return self.replies.pop(0)"
+    file = write(tmp_path, *body, start="self.replies = []", checks=", {check: results, job: main, file: expected.txt}")
+    code, output = explore(file, "refuse")
+    assert code == 1 and "BROKEN  results" in output and "`results` may lack only" in output
 
 
 @pytest.mark.parametrize(
@@ -429,6 +460,7 @@ def test_program_is_excused_only_for_the_error_of_the_fault(handler, expected_co
     file = write(tmp_path, *KEEPS_FAILING, work=PROGRAM, more=HANDLING_PROGRAM.format(handler))
     code, output = explore(file, "refuse")
     assert code == expected_code and ("BROKEN  refused at" in output) == bool(code)
+    assert ("raises that call's error unchanged" in output) == bool(code)
 
 
 RACING_PROGRAM = """
@@ -467,6 +499,20 @@ def test_failed_start_is_not_a_bug(kind, tmp_path, explore):
     )
     code, output = explore(file, kind)
     assert code == 0 and "tried 1 line" in output and re.search("missed .* PING .* failed to start.*Error", output)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected_code", "phrases"),
+    [
+        ("one", 0, ["other runs proved nothing", "no stock", "give the server a second instance"]),
+        ("one, two", 1, ["BROKEN  custom", "failed to start", "another instance was running"]),
+    ],
+)
+def test_failed_start_does_not_hide_a_custom_check(hosts, expected_code, phrases, tmp_path, explore):
+    start = "self.cache.set('seeded', 1, nx=True) and self.cache.rpush('stock', 1)"
+    check = "assert not cache.get('seeded') or numbers('stock'), 'no stock'"
+    code, output = explore(write(tmp_path, PUSH, start=start, hosts=hosts, check=check), "refuse")
+    assert code == expected_code and [phrase for phrase in phrases if phrase not in output] == []
 
 
 def test_error_that_a_start_drops_is_a_bug(tmp_path, explore):

@@ -17,7 +17,7 @@ from palm.cli.output import print_text
 from palm.cli.simulate.shrink import display_path, save_random_faults
 from palm.cli.simulate.sweep import with_progress, worst_exit_code
 from palm.cli.simulate.verdict import as_json, print_checks, print_notes, print_result, print_warning
-from palm.lab.faults.excuses import count_results
+from palm.lab.faults.excuses import FailedMessage, results_by_message
 from palm.lab.faults.kinds import DEFAULT_KINDS, FaultKind
 from palm.lab.faults.plan import MAX_PROGRAM_KILLS, Missed, plan_faults
 from palm.lab.faults.runs import Outcome, account_of, save_failure, trace_without_fault, try_fault
@@ -99,8 +99,8 @@ class _Search:
 
     def run(self, jobs: int, *, keep_going: bool, quiet: bool) -> None:
         faults, count = self.faults, Counter[int]()
-        counts = None if self.kinds == DEFAULT_KINDS else count_results(self.plan.baseline.history)
-        runs = parallel_map(partial(try_fault, self.task, counts=counts), faults, min(jobs, len(faults)))
+        usual = None if self.kinds == DEFAULT_KINDS else results_by_message(self.plan.baseline.history)
+        runs = parallel_map(partial(try_fault, self.task, usual=usual), faults, min(jobs, len(faults)))
         with closing(runs), closing(with_progress(runs, len(faults), count, quiet=quiet)) as outcomes:
             for outcome in outcomes:
                 count[0 if outcome.why_void else outcome.exit_code] += 1
@@ -214,18 +214,42 @@ def _advice(outcome: Outcome) -> list[str]:
         return [
             f"{restart}; if this one only drives the test and cannot be repeated, leave kill-program out of --faults"
         ]
-    if not outcome.failed:
-        return []
-    shown = [f"message {sequence} of {caller} ({error})" for caller, sequence, error in outcome.failed[:MAX_EXAMPLES]]
-    more = len(outcome.failed) - len(shown)
-    messages = ", ".join(shown) + (f" and {more} more" if more else "")
-    advice = [f"the {_NOUNS[outcome.fault.kind]} failed {messages}"]
-    if outcome.result is None or any(target.check in ("custom", "program") for target in outcome.broken):
+    if outcome.has_failed_start:
+        remedy = "they must allow for an instance that is down, or its start must retry the request"
+        return [f"another instance was running, so your own checks count: unless this is a bug, {remedy}"]
+    noun, advice = _NOUNS[outcome.fault.kind], []
+    if outcome.failed:
+        advice += [f"the {noun} failed {_list_messages(outcome.failed)}", *_advice_on_passed_error(outcome)]
+    if outcome.unexplained and any(target.check != "custom" for target in outcome.broken):
+        advice.append(f"the {noun} does not directly explain the failure of {_list_messages(outcome.unexplained)}")
+        advice.append(
+            "if such errors are expected, for example until a lock expires, give the function `retries` or a longer "
+            "wait, or use only a custom check that allows for them"
+        )
+    return advice
+
+
+def _advice_on_passed_error(outcome: Outcome) -> list[str]:
+    advice, checks = [], {target.check for target in outcome.broken}
+    if outcome.has_failed_own_check:
         advice.append(
             "a correct server may pass such an error on, but your own checks are never excused: unless this is a bug, "
             "the check must allow for the messages that failed, or the function needs `retries`"
         )
+    if "program" in checks:
+        advice.append("a program is excused only if it raises that call's error unchanged, not an exception of its own")
+    if "results" in checks:
+        advice.append(
+            "`results` may lack only what those messages return without the fault: "
+            "if a result depends on earlier messages, as a counter does, use a custom check"
+        )
     return advice
+
+
+def _list_messages(messages: Sequence[FailedMessage]) -> str:
+    shown = [f"message {sequence} of {caller} ({error})" for caller, sequence, error in messages[:MAX_EXAMPLES]]
+    more = len(messages) - len(shown)
+    return ", ".join(shown) + (f" and {more} more" if more else "")
 
 
 def _summary(search: _Search) -> str:
@@ -243,6 +267,8 @@ def _summary(search: _Search) -> str:
     if excused := [outcome for outcome in search.tried if outcome.excused and not outcome.broken]:
         checks = ", ".join(dict.fromkeys(check.check for outcome in excused for check in outcome.excused))
         summary += f"; in {_counted(len(excused), 'run')} the fault reached the caller, which excused {checks}"
+    if void := [outcome for outcome in search.outcomes if outcome.why_void]:
+        summary += f"; {_counted(len(void), 'other run')} proved nothing"
     if len(search.outcomes) < len(search.faults) or len(search.files) < len(search.failures):
         summary += "; use --keep-going for the others"
     return summary

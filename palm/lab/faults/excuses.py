@@ -7,7 +7,7 @@ what a failed message may leave behind. Nor does a failed task excuse anything, 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import NamedTuple
@@ -20,13 +20,13 @@ from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.expectations import CHECKS, ExactlyOnce, ExpectedResults, Goodput
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
-from palm.sim.history import Entry, EntryKind, History, belongs_to_job
+from palm.sim.history import Entry, EntryKind, History, belongs_to_job, results_of
 from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.timeline.expected_errors import RECOVERY_NS, FaultSpan, has_own_error, is_timeout, may_raise
 from palm.sim.timeline.model import Execution
 
-ResultCounts = Mapping[MessageKey, int]
-"""How many results each message has without a fault. A generator may have any number."""
+UsualResults = Mapping[MessageKey, Sequence[bytes]]
+"""The results of each message without a fault. A generator may have any number."""
 
 _NEEDS_ENOUGH_RESULTS = ("in-order", "per-key-order", "latency")
 """The checks that are inconclusive if too few results were delivered."""
@@ -37,7 +37,7 @@ _CANCELLATION_NS = NANOSECONDS // 2
 
 
 class FailedMessage(NamedTuple):
-    """A message whose caller got an error that the fault explains."""
+    """A message whose caller got an error after the fault."""
 
     caller: str
     """The job of the load, or the program."""
@@ -50,6 +50,7 @@ class Excuses:
 
     Attributes:
         failed: The messages of the load with such an error, and then those of the programs.
+        unexplained: The other messages of the load that have failed since the fault.
     """
 
     def __init__(self, trace: Trace, fault: FaultSpan, history: History) -> None:
@@ -62,10 +63,11 @@ class Excuses:
         self._explained = self._find_explained_calls()
         self._ends = self._find_explained_ends()
         self._in_programs = self._find_failures_in_programs()
-        self.failed = [FailedMessage(end.job, end.sequence, end.detail or end.kind.value) for end in self._ends]
-        self.failed += self._in_programs
+        self.failed = [*map(_as_message, self._ends), *self._in_programs]
+        explained_ends = set(self._ends)
+        self.unexplained = [_as_message(end) for end in self._failures if end.job and end not in explained_ends]
 
-    def covers(self, check: CheckResult, scenario: Scenario, result: Result, counts: ResultCounts) -> bool:
+    def covers(self, check: CheckResult, scenario: Scenario, result: Result, usual: UsualResults) -> bool:
         """Whether a check that does not hold would hold if the failed messages had their results."""
         if self._is_stuck:
             return False
@@ -77,7 +79,7 @@ class Excuses:
             has_lost_result = any(belongs_to_job(end.job, check.subject) for end in self._ends)
             return check.verdict is Verdict.INCONCLUSIVE and has_lost_result
         if check.check == "results":
-            return self._covers_results(check.subject, scenario, counts)
+            return self._covers_results(check.subject, scenario, usual)
         verdicts = self._verdicts_if_delivered(check, scenario)
         return set(verdicts) == {Verdict.HOLDS}
 
@@ -100,8 +102,7 @@ class Excuses:
 
     def _last_error_of(self, program: str) -> Execution | None:
         """Return the last call of a program that has raised since the fault."""
-        messages = self._calls_by_message(Sender.PROGRAM)
-        calls = [call for (caller, _), calls in messages.items() if caller == program for call in calls]
+        calls = self._calls_of(program)
         raised = [call for call in calls if has_own_error(call) and (call.ended_ns or 0) >= self._fault.at_ns]
         return max(raised, key=lambda call: call.ended_ns or 0, default=None)
 
@@ -110,27 +111,23 @@ class Excuses:
         ends = [entry for entry in self._failures if not entry.job]
         if not ends or not _is_timeout(ends[-1]):
             return False
-        calls = [
-            call
-            for (caller, _), calls in self._calls_by_message(Sender.PROGRAM).items()
-            for call in calls
-            if caller == program and _is_during(self._fault.at_ns, call)
-        ]
+        calls = [call for call in self._calls_of(program) if _is_during(self._fault.at_ns, call)]
         return bool(calls) and self._explains_timeout(ends[-1], calls)
 
-    def _covers_results(self, job: str, scenario: Scenario, counts: ResultCounts) -> bool:
+    def _covers_results(self, job: str, scenario: Scenario, usual: UsualResults) -> bool:
         [block] = [block for block in scenario.load if block.id == job]
         checks = [
             check for check in scenario.expect.finally_ if isinstance(check, ExpectedResults) and check.job == job
         ]
         for name in block.client_job_names:
             failed = {end.sequence for end in self._ends if end.job == name}
-            lost = sum(counts.get((name, sequence), 0) for sequence in failed)
-            lost -= sum(item.result is not None for item in self._history.received[name] if item.sequence in failed)
+            # Counting is not enough: after a timeout, each later message may get the reply of the one before.
+            lost = Counter(result for sequence in failed for result in usual.get((name, sequence), ()))
+            lost -= Counter(results_of(item for item in self._history.received[name] if item.sequence in failed))
             received = Counter(self._history.results[name])
             for check in checks:
                 expected = Counter(check.expected)
-                if received - expected or (expected - received).total() > lost:
+                if not received <= expected <= received + lost:
                     return False
         return True
 
@@ -156,7 +153,10 @@ class Excuses:
         for entry in self._failures:
             key = entry.job, entry.sequence
             is_in_backlog = key in self._trace.hit or self._sent_ns.get(key, FOREVER) < backlog_ends_ns
-            if entry.job and is_in_backlog and self._explains_end(entry, calls.get(key, [])):
+            is_behind_stuck_function = self._is_stuck and key not in self._trace.hit
+            if not entry.job or not is_in_backlog or is_behind_stuck_function:
+                continue
+            if self._explains_end(entry, calls.get(key, [])):
                 ends.append(entry)
                 backlog_ends_ns = max(backlog_ends_ns, entry.at)
         return ends
@@ -200,6 +200,10 @@ class Excuses:
             for program, sequence in self._trace.messages[call]
         ]
 
+    def _calls_of(self, program: str) -> list[Execution]:
+        messages = self._calls_by_message(Sender.PROGRAM)
+        return [call for (caller, _), calls in messages.items() if caller == program for call in calls]
+
     def _calls_by_message(self, sender: Sender) -> dict[MessageKey, list[Execution]]:
         calls: dict[MessageKey, list[Execution]] = {}
         for call in self._executions:
@@ -217,7 +221,7 @@ class Excuses:
         callers_left = {call: len(self._trace.messages[call]) for call in nested}
         has_middleware_error = self._trace.hit_sender is Sender.SERVER and self._has_refused_middleware()
         for call in sorted(filter(has_own_error, self._executions), key=lambda call: call.ended_ns or 0):
-            if may_raise(call, self._fault) or self._has_refused_commit(call):
+            if may_raise(call, self._fault) or self._was_handed_refusal(call):
                 explained.add(call)
                 continue
             if _HANDLER_FAILED not in call.error_types:
@@ -247,13 +251,18 @@ class Excuses:
         late = [call for call in later if (call.ended_ns or 0) > late_ns and call.function not in working]
         return any(map(has_given_up, late))
 
-    def _has_refused_commit(self, call: Execution) -> bool:
-        """Whether a call has raised the journal's refusal. The commit of `aenqueue` belongs to no single call."""
-        step = self._trace.step
-        if self._fault.name != "refuse" or step is None or not step.is_journal:
+    def _was_handed_refusal(self, call: Execution) -> bool:
+        """Whether a call has raised the refusal of a shared request, such as a flush or the commit of `aenqueue`."""
+        step, hit = self._trace.step, self._fault.execution
+        if self._fault.name != "refuse" or step is None:
             return False
-        was_waiting = call.instance == step.instance and _is_during(self._fault.at_ns, call)
-        return was_waiting and errors.JournalError.__name__ in call.error_types
+        if call.instance != step.instance or not _is_during(self._fault.at_ns, call):
+            return False
+        if step.is_journal:
+            return errors.JournalError.__name__ in call.error_types
+        # An exception keeps its line when a future passes it on. Another error at that line is not the refusal.
+        is_same_error = hit is None or step.is_in_background or call.result == hit.result
+        return is_same_error and step.source is not None and call.line == step.source
 
     def _has_timed_out(self, inner: Execution, caller: Execution) -> bool:
         """Whether a delay has kept a nested call running until its caller failed, or until it was cancelled."""
@@ -273,6 +282,10 @@ class Excuses:
         return self._trace.senders.get(call) is sender
 
 
+def _as_message(end: Entry) -> FailedMessage:
+    return FailedMessage(end.job, end.sequence, end.detail or end.kind.value)
+
+
 def _is_timeout(end: Entry) -> bool:
     kind, _, _ = end.detail.partition(":")  # a history has an error only in the form `Kind: text`
     return end.kind is EntryKind.EXPIRED or is_timeout([kind], "")
@@ -287,6 +300,10 @@ def _is_during(time_ns: int, call: Execution) -> bool:
     return call.began_ns <= time_ns <= (call.ended_ns or FOREVER)
 
 
-def count_results(history: History) -> ResultCounts:
-    received = history.received.items()
-    return Counter((job, item.sequence) for job, items in received for item in items if item.result is not None)
+def results_by_message(history: History) -> UsualResults:
+    results: dict[MessageKey, list[bytes]] = {}
+    for job, items in history.received.items():
+        for item in items:
+            if item.result is not None:
+                results.setdefault((job, item.sequence), []).append(item.result)
+    return results

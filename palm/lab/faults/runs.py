@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from palm import errors
-from palm.lab.faults.excuses import Excuses, FailedMessage, ResultCounts, has_given_up
+from palm.core.text.printable import one_line
+from palm.lab.faults.excuses import Excuses, FailedMessage, UsualResults, has_given_up
 from palm.lab.faults.kinds import FaultKind
 from palm.lab.faults.step import Fault, Witness
 from palm.lab.faults.tracing import Trace
@@ -34,6 +35,8 @@ class Outcome:
         broken: The checks that the run has broken, and that are not excused.
         excused: The checks that do not hold only because `failed` have no results.
         failed: The messages that ended with an error which the fault explains.
+        unexplained: The other messages of the load that failed after the fault.
+        has_failed_start: Whether the fault has kept an instance from starting, while another one has served.
         why_void: Why the run shows nothing although the fault has happened, or "".
     """
 
@@ -46,6 +49,8 @@ class Outcome:
     trace_hash: str
     excused: tuple[CheckResult, ...] = ()
     failed: tuple[FailedMessage, ...] = ()
+    unexplained: tuple[FailedMessage, ...] = ()
+    has_failed_start: bool = False
     why_void: str = ""
 
     @property
@@ -56,13 +61,18 @@ class Outcome:
     def is_tried(self) -> bool:
         return self.has_happened and not self.why_void
 
+    @property
+    def has_failed_own_check(self) -> bool:
+        """Whether a custom check or a program has failed, or a check has raised."""
+        return self.result is None or any(target.check in ("custom", "program") for target in self.broken)
 
-def try_fault(task: SweepTask, fault: Fault, counts: ResultCounts | None = None) -> Outcome:
-    """Run a scenario with a fault. `counts` is needed to excuse a `results` check after a delay or a refusal."""
-    outcome = _judge(task, fault, counts or {})
+
+def try_fault(task: SweepTask, fault: Fault, usual: UsualResults | None = None) -> Outcome:
+    """Run a scenario with a fault. `usual` is needed to excuse a `results` check after a delay or a refusal."""
+    outcome = _judge(task, fault, usual or {})
     # The step also makes the run longer. If that alone breaks a check, as when reservations expire, keep it short.
     if outcome.broken and _judge(task, replace(fault, nth=_NEVER), {}).broken:
-        return _judge(task, replace(fault, for_s=fault.at_s + 1), counts or {})
+        return _judge(task, replace(fault, for_s=fault.at_s + 1), usual or {})
     return outcome
 
 
@@ -88,7 +98,7 @@ def account_of(outcome: Outcome, without_fault: Timeline) -> str:
     return explain(trace.timeline, without_fault, is_only_delayed=is_only_delayed).as_text_from(trace.step)
 
 
-def _judge(task: SweepTask, fault: Fault, counts: ResultCounts) -> Outcome:
+def _judge(task: SweepTask, fault: Fault, usual: UsualResults) -> Outcome:
     scenario, witness = _scenario_with(task, fault), Witness(fault)
     result = try_run(scenario, task.seed, watcher=witness)
     no_history = History(entries=(), end_ns=result.history.end_ns)
@@ -104,14 +114,29 @@ def _judge(task: SweepTask, fault: Fault, counts: ResultCounts) -> Outcome:
     if fault.kind.is_kill or not outcome.has_happened or not outcome.exit_code:
         return outcome
     if witness.was_answered:  # any error that has followed is the user's own, as after a race
-        return _with_excuses(outcome, scenario, counts)
+        return _with_excuses(outcome, scenario, usual)
     # A supervisor would restart these processes, but a scenario does not.
+    if witness.has_other_instance and outcome.has_failed_own_check:
+        return replace(outcome, has_failed_start=True)
     if witness.start_error is not None:
         reason = f"the instance failed to start, and a scenario does not restart it: {witness.start_error}"
-        return replace(outcome, broken=[], why_void=reason)
+        return _voided(outcome, reason, "give the server a second instance")
     if isinstance(result, Result) and _has_timed_out_program(result, fault):
-        return replace(outcome, broken=[], why_void="a program raised a timeout, and a scenario does not restart it")
-    return _with_excuses(outcome, scenario, counts)
+        reason = "a program raised a timeout, and a scenario does not restart it"
+        return _voided(outcome, reason, "let the program retry")
+    return _with_excuses(outcome, scenario, usual)
+
+
+def _voided(outcome: Outcome, reason: str, remedy: str) -> Outcome:
+    """Set a run aside. A custom check may have failed only because a process is gone, or for a bug, so it is named."""
+    if outcome.result is None:
+        failures = [outcome.error]
+    else:
+        custom = [check for check in outcome.result.checks if check.check == "custom"]
+        failures = [check.why for check in custom if check.verdict is Verdict.BROKEN]
+    if failures:
+        reason += f"; a check then failed ({one_line(failures[0])}); to see whether that is a bug, {remedy}"
+    return replace(outcome, broken=[], why_void=reason)
 
 
 def _has_timed_out_program(result: Result, fault: Fault) -> bool:
@@ -121,19 +146,19 @@ def _has_timed_out_program(result: Result, fault: Fault) -> bool:
     return not (is_assertion or is_passed_on) and is_timeout(error_types, "")
 
 
-def _with_excuses(outcome: Outcome, scenario: Scenario, counts: ResultCounts) -> Outcome:
+def _with_excuses(outcome: Outcome, scenario: Scenario, usual: UsualResults) -> Outcome:
     result, trace = _run_traced(outcome.task, outcome.fault)
     if trace.span is None or failed_targets(result) != outcome.broken:
         return outcome
     if trace.was_answered and _has_waited_in_vain(outcome, trace.span):
         return outcome
     excuses = Excuses(trace, trace.span, result.history)
-    outcome = replace(outcome, failed=tuple(excuses.failed))
+    outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
     if outcome.result is None or isinstance(result, RunFailed):
         return outcome
     checks = outcome.result.checks
     not_holding = [check for check in checks if check.verdict is not Verdict.HOLDS]
-    excused = tuple(check for check in not_holding if excuses.covers(check, scenario, result, counts))
+    excused = tuple(check for check in not_holding if excuses.covers(check, scenario, result, usual))
     others = [check for check in checks if check not in excused]
     return replace(
         outcome,

@@ -97,6 +97,7 @@ class Witness:
         location: The location of the operation that the step has selected, if any.
         was_answered: Whether that operation has finished, and neither was refused nor timed out.
         start_error: The error of an instance that the fault has hit while it started, if it has failed to start.
+        has_other_instance: Whether another instance of its server is running at the end.
     """
 
     def __init__(self, fault: Fault) -> None:
@@ -107,6 +108,7 @@ class Witness:
         self.location: Location | None = None
         self.was_answered = False
         self.start_error: str | None = None
+        self.has_other_instance = False
         self._cluster = cluster
         self._effect: Effect | None = None
         self._unfinished: dict[Effect, Location] = {}
@@ -117,6 +119,7 @@ class Witness:
         self.was_answered = self._effect is not None and not _NO_ANSWER.fullmatch(self._effect.outcome)
         if self._starting is not None and self._starting in cluster.failed_starts():
             self.start_error = one_line(str(self._starting.refused))
+            self.has_other_instance = any(other.is_up for other in cluster.instances[self._starting.server])
 
     def on_script_begun(self) -> None:
         self._cluster.world.observers.append(self._observe)
