@@ -307,3 +307,54 @@ def test_program_in_the_file_of_a_fake_catches_a_shared_class(folder):
     (path := folder / "fake.yaml").write_text(FAKE_SCENARIO)
     result = simulation.run(load(path), 1)
     assert result.verdict is Verdict.HOLDS, result.checks
+
+
+MAKERS = """
+made = {}
+
+def from_factory(name):
+    if name not in made:
+        made[name] = type(name, (palm.ApplicationError,), {"status": 409})
+    return made[name]
+
+def from_statement(name):
+    class Local(palm.ApplicationError):
+        status = 409
+    return Local
+
+def from_import(name):
+    import faults
+    return faults.SoldOut
+"""
+LATE_USERS = """
+class Stock(palm.RegisteredServer):
+    def on_start(self):
+        self.errors = {{name: {maker}(name) for name in ("Early", "Late")}}
+
+    def take(self, name: str) -> str:
+        raise self.errors[name]("no")
+
+class Desk(palm.RegisteredServer):
+    def ask(self, number: int) -> int:
+        for name in ("Early", "Late"):
+            kind = {maker}(name)
+            try:
+                self.call("stock.take", name)
+            except kind:
+                pass
+        return number
+"""
+
+
+@pytest.mark.parametrize("names", [("stock", "desk"), ("desk", "stock")])
+@pytest.mark.parametrize("makers", [MAKERS, "from makers import *"], ids=["own file", "neighbour"])
+@pytest.mark.parametrize("maker", ["from_factory", "from_statement", "from_import"])
+def test_classes_that_a_function_creates_are_caught(folder, maker, makers, names):
+    (folder / "makers.py").write_text(HEAD + MAKERS)
+    (folder / f"{maker}.py").write_text(HEAD + makers + LATE_USERS.format(maker=maker))
+    servers = {name: {"run": f"{maker}.py:{name.title()}", "host": "one"} for name in names}
+    servers["last"] = {"run": "together.py:Stock", "host": "one"}  # takes the neighbours out of `sys.modules`
+    job = {"id": "main", "client": "edge", "route": ["desk.ask"], "messages": {"count": 3, "payload": "numbers"}}
+    (path := folder / "late.yaml").write_text(SCENARIO.format(servers=json.dumps(servers), load=json.dumps([job])))
+    result = simulation.run(load(path), 1)
+    assert result.ledger.delivered == 3, result.history.received

@@ -71,7 +71,7 @@ def _for_the_caller(real: Callable[[list[str]], HandlerFailed]) -> Callable[[lis
             return real(paths)
         if caller.error_classes is None:
             caller.error_classes = _classes_at_start(caller.entry_points)
-        return _new_error(list(map(_as_in_real_process, paths)), caller.error_classes)
+        return _new_error(paths, caller.error_classes)
 
     return new_error
 
@@ -82,20 +82,21 @@ def _caller() -> ProcessState | None:
     return _receivers[-1] if _receivers else None
 
 
-def _new_error(paths: list[str], own_classes: dict[str, type]) -> HandlerFailed:
+def _new_error(sent_paths: list[str], own_classes: dict[str, type]) -> HandlerFailed:
     """Return an instance of the caller's class for the nearest of the paths.
 
-    A function may also import a class while it runs, and then gets the copy in `sys.modules`. Nothing records such an
-    import, so the error is an instance of that class too.
+    A function may also create a class while it runs, or import one, and then gets the copy in `sys.modules`. Nothing
+    records which process has done so, so the error is an instance of that class too.
     """
+    paths = list(map(_as_in_real_process, sent_paths))
     own = list(known_classes(paths, own_classes))
-    importable = next(known_classes(paths, own_classes | _importable_classes()), None)
-    if importable is None or (own and issubclass(own[0], importable)):
+    late = next(known_classes(paths, own_classes | _late_classes(sent_paths)), None)
+    if late is None or (own and issubclass(own[0], late)):
         return new_instance(own)
-    if not own or issubclass(importable, own[0]):
-        return new_instance([importable, *own])
+    if not own or issubclass(late, own[0]):
+        return new_instance([late, *own])
     error = new_instance(own)
-    bases: tuple[type, ...] = (type(error), importable)
+    bases: tuple[type, ...] = (type(error), late)
     with suppress(Exception):  # a metaclass or a built-in base may refuse
         error.__class__ = _subclass_of(bases)
     return error
@@ -123,11 +124,17 @@ def _as_in_real_process(path: str) -> str:
     return _SCRIPT.sub("__main__", path)
 
 
-def _importable_classes() -> dict[str, type]:
+def _late_classes(sent_paths: list[str]) -> dict[str, type]:
+    """Return the classes, by path, that any process may have imported or created since its start."""
     defined = defined_classes()
     if not _loads:
         return defined
-    return {path: kind for path, kind in defined.items() if kind.__module__ in sys.modules and not _SCRIPT.match(path)}
+    late = {path: kind for path, kind in defined.items() if kind.__module__ in sys.modules and not _SCRIPT.match(path)}
+    from_loads = {id(kind) for kinds in _defined_by.values() for kind in kinds}
+    for path in sent_paths:
+        if path in defined and id(defined[path]) not in from_loads:
+            late[_as_in_real_process(path)] = defined[path]
+    return late
 
 
 def _is_in_library(kind: type) -> bool:
