@@ -16,7 +16,14 @@ from palm.core.ledger import Ledger
 from palm.errors import ScenarioError
 from palm.net.system.parent_death import has_parent_death_signal
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.evaluate import checks_orphans, evaluate_checks, last_check_deadline, notes_of, worst_verdict
+from palm.scenario.checks.evaluate import (
+    checks_orphans,
+    evaluate_checks,
+    last_check_deadline,
+    notes_of,
+    recheck_orphans,
+    worst_verdict,
+)
 from palm.scenario.checks.total_failure import describe_total_failure
 from palm.scenario.expectations import Expect
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
@@ -168,42 +175,52 @@ async def _run_with_services(
             fakes = new_process()
             await fakes.call(serve_fakes, services.ports)
 
-        testbed = make_testbed(services)
-        history = replace(await _run(scenario, testbed, variables.get(JOURNAL, "")), mail=services.mail)
+        async def check_in_process(history: History) -> list[CheckResult]:
+            if fakes is not None:
+                return await fakes.call(check_with_fakes, history)
+            return await new_process().call(evaluate_checks, history)
 
-        if fakes is not None:
-            return testbed, history, await fakes.call(check_with_fakes, history)
-        if variables or scenario.modules:
-            return testbed, history, await new_process().call(evaluate_checks, history)
+        testbed = make_testbed(services)
+        try:
+            history = replace(await _run(scenario, testbed, variables.get(JOURNAL, "")), mail=services.mail)
+            if await _must_wait_for_killed_callers(scenario, testbed, history):
+                checks = await check_in_process(history)  # first, because tasks and threads go on during the wait
+                history = replace(history, left_open=await _left_open_after_killed_callers_expire(testbed))
+                return testbed, history, recheck_orphans(checks, history)
+        finally:
+            await testbed.close()
+
+        if fakes is not None or variables or scenario.modules:
+            return testbed, history, await check_in_process(history)
         return testbed, history, None
 
 
 async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> History:
-    try:
-        await testbed.open()
-        script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, testbed.clock.seed)
-        await testbed.start_run()
-        script.begin()
-        await _run_phases(scenario, testbed, script)
-        left_open = await testbed.left_open()
-        if journal_url and await wait_for_tasks(testbed, journal_url, scenario.clock.limit_ns):
-            # A task that has started during the wait, and is still running, would look like a leak.
-            still_open = await testbed.left_open()
-            left_open = still_open if left_open else []
-        if not journal_url and (users := sorted(testbed.collector.journal_users)):
-            testbed.notes.append(
-                f"any tasks that {', '.join(users)} enqueued have not run, because world.env has no {JOURNAL}: "
-                'set it, for example to "sqlite:///{folder}/journal.db"'
-            )
-        testbed.raise_if_failed()
-        testbed.notes += describe_partial_steps(scenario, script, testbed.collector)
-        history = _history(scenario, testbed, script, left_open)
-        has_kill = any(entry.kind is EntryKind.CRASHED for entry in history.entries)
-        if left_open and has_kill and checks_orphans(scenario) and await testbed.holds_only_jobs_of_killed_clients():
-            return replace(history, left_open=await _left_open_after_killed_callers_expire(testbed))
-        return history
-    finally:
-        await testbed.close()
+    await testbed.open()
+    script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, testbed.clock.seed)
+    await testbed.start_run()
+    script.begin()
+    await _run_phases(scenario, testbed, script)
+    left_open = await testbed.left_open()
+    if journal_url and await wait_for_tasks(testbed, journal_url, scenario.clock.limit_ns):
+        # A task that has started during the wait, and is still running, would look like a leak.
+        still_open = await testbed.left_open()
+        left_open = still_open if left_open else []
+    if not journal_url and (users := sorted(testbed.collector.journal_users)):
+        testbed.notes.append(
+            f"any tasks that {', '.join(users)} enqueued have not run, because world.env has no {JOURNAL}: "
+            'set it, for example to "sqlite:///{folder}/journal.db"'
+        )
+    testbed.raise_if_failed()
+    testbed.notes += describe_partial_steps(scenario, script, testbed.collector)
+    return _history(scenario, testbed, script, left_open)
+
+
+async def _must_wait_for_killed_callers(scenario: Scenario, testbed: RealTestbed, history: History) -> bool:
+    has_kill = any(entry.kind is EntryKind.CRASHED for entry in history.entries)
+    if not (history.left_open and has_kill and checks_orphans(scenario)):
+        return False
+    return await testbed.holds_only_jobs_of_killed_clients()
 
 
 async def _left_open_after_killed_callers_expire(testbed: RealTestbed) -> list[str]:

@@ -8,6 +8,7 @@ from palm.core.server.node import ServerNode
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run import simulation
 from palm.scenario.scenario import load
+from palm.testbed import run as real_run
 from palm.testbed.run import run_real
 from tests.support.real_runs import COMMAND, cheap_processes
 
@@ -76,6 +77,12 @@ script:
 expect:
   finally: [{checks}]
 """
+NO_LATE_FILE = """
+from pathlib import Path
+
+def no_late_file(history):
+    assert not Path(__file__).with_name("late").exists()
+"""
 KILL_PROGRAM = "client.crash, client: job"
 KILL_SERVER = "crash, who: outer}\n  - {id: back, at: 2s, do: restart, who: outer"
 
@@ -132,8 +139,18 @@ def test_function_of_a_killed_caller_that_never_returns_is_found(run):
 
 
 @pytest.mark.long
-def test_killed_server_leaves_no_orphans_on_real_processes(tmp_path):
-    text = SCENARIO.format(program="calls", fault=KILL_SERVER, at_ms=700, checks="{check: no-orphans}")
+def test_killed_server_leaves_no_orphans_on_real_processes(tmp_path, monkeypatch):
+    """The custom check must not see what the servers write while `no-orphans` waits."""
+    wait = real_run._left_open_after_killed_callers_expire
+
+    def write_and_wait(testbed):
+        (tmp_path / "late").touch()
+        return wait(testbed)
+
+    monkeypatch.setattr(real_run, "_left_open_after_killed_callers_expire", write_and_wait)
+    (tmp_path / "checks.py").write_text(NO_LATE_FILE)
+    checks = '{check: no-orphans}, {check: custom, run: "checks.py:no_late_file"}'
+    text = SCENARIO.format(program="calls", fault=KILL_SERVER, at_ms=700, checks=checks)
     program = 'programs:\n  - {id: job, host: edge, run: "maths.py:calls"}'
     job = "load: [{id: main, client: edge, route: [outer.ask], messages: {count: 8, payload: numbers}}]"
     (tmp_path / "maths.py").write_text(CODE)

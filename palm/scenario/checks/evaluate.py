@@ -152,6 +152,12 @@ def checks_orphans(scenario: Scenario) -> bool:
     return NoOrphans() in scenario.expect.finally_
 
 
+def recheck_orphans(results: Iterable[CheckResult], history: History) -> list[CheckResult]:
+    """Return the results, with that of `no-orphans` judged again on a later history."""
+    orphans = run_check(NoOrphans(), history, {}, {})
+    return [orphans if result.check == orphans.check else result for result in results]
+
+
 def last_check_deadline(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
     """Return the latest deadline (ns) among the scenario's `eventually` checks. The run must continue at least until
     that time.
