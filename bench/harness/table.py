@@ -132,7 +132,7 @@ ROWS = {
     "model_auction": Row("model_passes", "The same, with the default settings"),
     "model_orders": Row("model_passes", "An order service with the store and an HTTP API"),
     "model_lease": Row("model_clock", "A lease on Redis, with a clock", "without a clock"),
-    "model_seat": Row("model_clock", "A hold with a sweeper, with a clock", "without a clock"),
+    "model_seat": Row("model_clock", "A hold with a periodic cleanup, with a clock", "without a clock"),
 }
 
 HEADLINES = {
