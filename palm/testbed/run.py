@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Callable, Sequence
 
 from palm.core.ledger import Ledger
-from palm.errors import ScenarioError
+from palm.errors import HarnessError, ScenarioError
 from palm.net.system.parent_death import has_parent_death_signal
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.checks.evaluate import (
@@ -25,6 +25,7 @@ from palm.scenario.checks.evaluate import (
     worst_verdict,
 )
 from palm.scenario.checks.total_failure import describe_total_failure
+from palm.scenario.checks.verdict import inconclusive
 from palm.scenario.expectations import Expect
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
 from palm.scenario.run.steps import Script
@@ -50,6 +51,8 @@ from palm.testbed.testbed import COMMAND, RealTestbed
 
 POLL_INTERVAL_S = 0.05
 CHECK_INTERVAL_S = 0.5
+EARLY_CHECKS_TIMEOUT_S = 30.0
+"""How long the checks may take while the servers still run, which they do only if `no-orphans` has to wait."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,18 +181,28 @@ async def _run_with_services(
         async def check_in_process(history: History) -> list[CheckResult]:
             if fakes is not None:
                 return await fakes.call(check_with_fakes, history)
-            return await new_process().call(evaluate_checks, history)
+            with closing(IsolatedProcess(settings, variables)) as process:  # ends any locks of a failed check
+                return await process.call(evaluate_checks, history)
 
-        testbed = make_testbed(services)
+        testbed, early_checks = make_testbed(services), None
         try:
             history = replace(await _run(scenario, testbed, variables.get(JOURNAL, "")), mail=services.mail)
             if await _must_wait_for_killed_callers(scenario, testbed, history):
-                checks = await check_in_process(history)  # first, because tasks and threads go on during the wait
-                history = replace(history, left_open=await _left_open_after_killed_callers_expire(testbed))
-                return testbed, history, recheck_orphans(checks, history)
+                # The checks run first, because tasks and threads go on during the wait.
+                early_checks = asyncio.create_task(check_in_process(history))
+                await asyncio.wait([early_checks], timeout=EARLY_CHECKS_TIMEOUT_S)
+                if early_checks.done() and early_checks.exception() is None:
+                    history = replace(history, left_open=await _left_open_after_killed_callers_expire(testbed))
+                    return testbed, history, recheck_orphans(early_checks.result(), history)
         finally:
             await testbed.close()
 
+        if early_checks is not None:  # a check may have needed a lock that a server held
+            try:
+                checks = await early_checks
+            except HarnessError:
+                checks = await check_in_process(history)
+            return testbed, history, _with_orphans_undecided(checks)
         if fakes is not None or variables or scenario.modules:
             return testbed, history, await check_in_process(history)
         return testbed, history, None
@@ -229,6 +242,12 @@ async def _left_open_after_killed_callers_expire(testbed: RealTestbed) -> list[s
     while (left_open := await testbed.left_open()) and testbed.clock.now < until_ns:
         await asyncio.sleep(CHECK_INTERVAL_S)
     return left_open
+
+
+def _with_orphans_undecided(checks: list[CheckResult]) -> list[CheckResult]:
+    why = "could not wait for the servers to forget a killed caller, because a check hung or raised while they ran"
+    undecided = inconclusive(why, check="no-orphans")
+    return [undecided if check.check == undecided.check else check for check in checks]
 
 
 async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> None:

@@ -83,6 +83,24 @@ from pathlib import Path
 def no_late_file(history):
     assert not Path(__file__).with_name("late").exists()
 """
+LOCKING = """
+import fcntl
+
+def lock(flags=0):
+    file = open(__file__)
+    fcntl.flock(file, fcntl.LOCK_EX | flags)
+    return file
+
+class Locking(Maths):
+    def on_start(self):
+        self.lock = lock()
+
+def waits(history):
+    lock().close()
+
+def raises(history):
+    lock(fcntl.LOCK_NB).close()
+"""
 KILL_PROGRAM = "client.crash, client: job"
 KILL_SERVER = "crash, who: outer}\n  - {id: back, at: 2s, do: restart, who: outer"
 
@@ -158,6 +176,21 @@ def test_killed_server_leaves_no_orphans_on_real_processes(tmp_path, monkeypatch
     with cheap_processes():
         result = run_real(load(path), str(path), 1, command=COMMAND)
     assert result.verdict is Verdict.HOLDS, result.checks
+
+
+@pytest.mark.parametrize(("check", "timeout_s"), [("waits", 1), ("raises", 60)])
+def test_check_gets_the_lock_of_a_server_on_real_processes(check, timeout_s, tmp_path, monkeypatch):
+    monkeypatch.setattr(real_run, "EARLY_CHECKS_TIMEOUT_S", timeout_s)
+    path = loaded_file(tmp_path, KILL_SERVER, route="outer.ask", limit="40s")
+    text = path.read_text().replace("count: 200", "count: 8").replace('Maths", host: two', 'Locking", host: two')
+    text = text.replace("at: 700ms", "when: {event: handling, server: inner, nth: 2}")
+    text = text.replace("at: 2s", "after: {step: kill, plus: 100ms}")
+    path.write_text(text.replace("no-orphans}", f'no-orphans}}, {{check: custom, run: "maths.py:{check}"}}'))
+    (tmp_path / "maths.py").write_text(CODE + LOCKING)
+    with cheap_processes():
+        result = run_real(load(path), str(path), 1, command=COMMAND)
+    not_holding = {check.check: check.verdict for check in result.checks if check.verdict is not Verdict.HOLDS}
+    assert not_holding == {"no-orphans": Verdict.INCONCLUSIVE}
 
 
 def loaded_file(folder, fault, *, route, limit):
