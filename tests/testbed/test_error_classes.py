@@ -358,3 +358,32 @@ def test_classes_that_a_function_creates_are_caught(folder, maker, makers, names
     (path := folder / "late.yaml").write_text(SCENARIO.format(servers=json.dumps(servers), load=json.dumps([job])))
     result = simulation.run(load(path), 1)
     assert result.ledger.delivered == 3, result.history.received
+
+
+LOCAL_SUBCLASS = """
+class Refused(palm.ApplicationError):
+    status = 409
+
+class Stock(palm.RegisteredServer):
+    def take(self, name: str) -> str:
+        class SoldOut(Refused):
+            pass
+        raise SoldOut("no")
+
+class Desk(palm.RegisteredServer):
+    def ask(self, number: int) -> int:
+        try:
+            self.call("stock.take", "rope")
+        except Refused:
+            return number
+"""
+
+
+@pytest.mark.parametrize("names", [("stock", "desk"), ("desk", "stock")])
+def test_base_of_a_class_that_the_callee_creates_is_caught(folder, names):
+    (folder / "local_subclass.py").write_text(HEAD + LOCAL_SUBCLASS)
+    servers = {name: {"run": f"local_subclass.py:{name.title()}", "host": "one"} for name in names}
+    job = {"id": "main", "client": "edge", "route": ["desk.ask"], "messages": {"count": 3, "payload": "numbers"}}
+    (path := folder / "local.yaml").write_text(SCENARIO.format(servers=json.dumps(servers), load=json.dumps([job])))
+    result = simulation.run(load(path), 1)
+    assert result.ledger.delivered == 3, result.history.received

@@ -90,6 +90,8 @@ def _new_error(sent_paths: list[str], own_classes: dict[str, type]) -> HandlerFa
     """
     paths = list(map(_as_in_real_process, sent_paths))
     own = list(known_classes(paths, own_classes))
+    while len(own) > 1 and "<locals>" in own[0].__qualname__ and not issubclass(own[0], own[1]):
+        del own[0]  # its base is not the caller's, so another copy of the file has created it
     late = next(known_classes(paths, own_classes | _late_classes(sent_paths)), None)
     if late is None or (own and issubclass(own[0], late)):
         return new_instance(own)
