@@ -68,6 +68,17 @@ def _class_attributes(kind: type) -> dict[str, object]:
     return {name: value for name, value in attributes.items() if not name.startswith("__") and name not in inherited}
 
 
+def _copy_defaults(model: object) -> None:
+    """Make the plain class attributes part of the state, so that `self.owner = None` is no change of a new model.
+
+    Otherwise the release of a lease that nobody holds would stand for all releases in the sweep.
+    """
+    attributes = getattr(model, "__dict__", {})
+    for name, value in _class_attributes(type(model)).items():
+        if isinstance(value, str | int | float | None):
+            attributes.setdefault(name, value)
+
+
 def _shared_attribute_error(kind: type, name: str) -> BadRequest:
     return BadRequest(
         f"the model's class attribute {kind.__name__}.{name} is mutable, so all copies of the model would share it: "
@@ -114,6 +125,8 @@ class Model:
             model = kind()
         except Exception as error:  # the user's code, raised again with the cause
             raise BadRequest(f"the model has a bug: {self._name}() raised {error!r}") from error
+        if timed:
+            _copy_defaults(model)
         self._lost = dict[Call, LostAnswer]()
         self._class_state = {name: _snapshot_or_none(value) for name, value in _class_attributes(kind).items()}
         self.start = self._snapshot(model)
@@ -277,9 +290,11 @@ class Model:
                 return Transition(None, objection=f"`{frames[0].line}` raises {error!r}")
         if state.lost_answers:
             return Transition(None, needs_lost_answer=True)
+        times = ", and `now` can go back" if self.timed else ""
         raise BadRequest(
-            f"the model has a bug: {self._name}.{call} raised {error!r}. A model gets the calls in many orders. It may "
-            "raise only an ApplicationError, or fail an assertion if it has a parameter `result` after the payload"
+            f"the model has a bug: {self._name}.{call} raised {error!r}. A model gets the calls in many orders{times}. "
+            "It may raise only an ApplicationError, or fail an assertion if it has a parameter `result` after the "
+            "payload"
         ) from error
 
     def _accept_judged(

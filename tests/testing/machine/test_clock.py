@@ -6,16 +6,18 @@ import asyncio
 import re
 import threading
 import time
+from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
 
 import palm
 from palm.errors import BadRequest
 from palm.testing import ModelMachine, notes
+from palm.testing.machine.definition import Definition
 from palm.testing.machine.search import driver
 from palm.testing.machine.search.random_examples import rules_of
 from tests.support.examples import sampled
@@ -289,6 +291,24 @@ def test_without_durations_now_is_an_ordinary_parameter():
         run(variant(untimed, palm_durations=[30]), [], closing={"echo": {"now": 3}})
 
 
+def test_field_now_of_a_dataclass_is_a_conflict_too():
+    @dataclass
+    class Hit:
+        now: int
+
+    with pytest.raises(BadRequest, match="generated a payload with the field `now`"):
+        run(servers.WindowMachine, [], closing={"hit": Hit(3)})
+
+
+def test_error_of_a_model_says_that_now_can_go_back():
+    class Fails(Until):
+        def is_set(self, now):
+            raise ValueError(now)
+
+    with pytest.raises(BadRequest, match=r"the model has a bug.*`now` can go back"):
+        run_flag([], model=Fails)
+
+
 class PayloadInNow:
     def hit(self, now): ...
 
@@ -412,6 +432,124 @@ def test_sweep_finds_a_bug_at_an_expiry(machine):
     failure = sweep_after(buggy, first, closing, runs=60).run()
     assert "which no order of the calls explains" in str(failure.error)
     assert "palm_wait" in dict(failure.steps)
+
+
+def expiry_failure(machine, first, closing):
+    """Return the failure of the runs around expiries, which follow a sweep with few other faults."""
+    failure = sweep_after(variant(machine, faults=["delay"]), first, closing).run()
+    assert "which no order of the calls explains" in str(failure.error)
+    return failure
+
+
+def test_sweep_finds_a_log_that_is_never_trimmed():
+    class NeverTrims(servers.OnRedis):
+        SCRIPT = """
+            if redis.call('llen', KEYS[1]) >= 5 then return 0 end
+            redis.call('rpush', KEYS[1], ARGV[1])
+            return redis.call('expire', KEYS[1], 60)
+        """
+
+        def hit(self, user: str) -> bool:
+            return bool(self.redis.eval(self.SCRIPT, 1, user, time.time()))
+
+    class FiveInAnyMinute:
+        hits = ()
+
+        def hit(self, user, now):
+            recent = [at for at in self.hits if at > now - 60]
+            self.hits = [*recent, now][:5]
+            return len(recent) < 5
+
+    machine = variant(servers.WindowMachine, server=NeverTrims, model=FiveInAnyMinute, calls={"hit": st.just("a")})
+    assert "gave False" in str(expiry_failure(machine, [("hit", "a")] * 6, {"hit": "a"}).error)
+
+
+class Keys:
+    """Each key lasts for 30 s, and counts as new for the first 10."""
+
+    def __init__(self):
+        self.until = {}
+
+    def set(self, key, now):
+        self.until[key] = now + 30
+
+    def is_set(self, key, now):
+        if now >= self.until.get(key, 0):
+            self.until.pop(key, None)
+        return key in self.until
+
+    def is_new(self, key, now):
+        return now < self.until.get(key, 0) - 20
+
+    def touch(self, key, now):
+        if is_set := self.is_set(key, now):
+            self.set(key, now)
+        return is_set
+
+
+def test_sweep_finds_an_expiry_that_takes_newer_keys_with_it():
+    class SharesATtl(servers.OnRedis):
+        def set(self, key: str) -> None:
+            self.redis.pipeline().sadd("keys", key).expire("keys", 30, nx=True).execute()
+
+        def is_set(self, key: str) -> bool:
+            return bool(self.redis.sismember("keys", key))
+
+    class SetOnce(Keys):
+        def set(self, key, now):
+            if not self.is_set(key, now):
+                super().set(key, now)
+
+    strategies = dict.fromkeys(["set", "is_set"], st.sampled_from("ab"))
+    machine = variant(FlagMachine, server=SharesATtl, model=SetOnce, calls=strategies)
+    assert "gave False" in str(expiry_failure(machine, [("set", "a")], dict.fromkeys(strategies, "a")).error)
+
+
+@pytest.mark.parametrize("attributes", [{"palm_durations": [10, 30]}, {"advance": None, "step_s": 2.2}])
+def test_sweep_finds_a_renewal_that_revives_a_key(attributes):
+    class Revives(servers.OnRedis):
+        def set(self, key: str) -> None:
+            self.redis.set(key, "", ex=30)
+
+        def is_set(self, key: str) -> bool:
+            return bool(self.redis.exists(key))
+
+        def is_new(self, key: str) -> bool:
+            return self.redis.pttl(key) > 20_000
+
+        def touch(self, key: str) -> bool:
+            return self.is_set(key) and self.redis.set(key, "", ex=30)
+
+    strategies = dict.fromkeys(["set", "is_set", "is_new", "touch"], st.just("a"))
+    machine = variant(FlagMachine, server=Revives, model=Keys, calls=strategies, **attributes)
+    expiry_failure(machine, [("set", "a")], dict.fromkeys(strategies, "a"))
+
+
+def test_default_that_a_model_assigns_again_is_not_a_change():
+    """Otherwise the sweep would never release a lease that is held, and would miss the task that this leaves over."""
+    model = Definition(servers.SqlMachine).new_model()
+    holder = Definition(servers.SqlMachine).call(0, "holder", {})
+    assert model.state_after(model.start, holder) == model.start
+
+
+def test_unique_payloads_stay_unique_and_assume_may_reject_runs():
+    def judge(self, sent, results):
+        codes = [one.payload["code"] for one in self.palm_history[:-4] if one.function == "send"]
+        assert len(codes) == len(set(codes))
+        assume(len(codes) != 2)
+
+    strategies = {"send": st.fixed_dictionaries({"code": st.uuids().map(str)}), "verify": servers.A_CODE}
+    machine = variant(servers.CodeMachine, calls=strategies, instances=1, faults=["delay"], judge=judge)
+    assert "around expiries" in search(machine, max_examples=5, database=None)
+
+
+def test_failure_with_result_of_is_shrunk_and_can_be_pasted():
+    machine = variant(servers.TokenMachine, server=servers.ChecksInMilliseconds, faults=(), palm_at_most_once=True)
+    error = failure_of(machine, max_examples=10, database=None)
+    assert "state.palm_result('issue', 'id'" in code_of(error)
+    with pytest.raises(AssertionError) as pasted:
+        exec(code_of(error), {"Machine": machine})
+    assert str(pasted.value) == str(error)
 
 
 def test_sweep_finds_an_early_expiry_in_memory():

@@ -39,6 +39,10 @@ MAX_OPERATIONS = 5
 """How many operations of a function are each delayed across an expiry."""
 MAX_AFFECTED = 2
 """How many payloads of a function are tried, among those that an expiry affects: the old owner's, and another's."""
+WITNESS_AFTER_S = 1.25 * LEAD_S
+"""How long after the start of a delayed call another follows, which is just after the expiry."""
+MIN_OVERLAP_S = 0.5
+"""How long the delay continues after that."""
 
 
 class _Expiry(NamedTuple):
@@ -50,6 +54,7 @@ class _Expiry(NamedTuple):
         nearest: For each function, the call that is most similar to the last one of the sequence.
         affected: The calls that the model treats differently before and after.
         writers: Those of `nearest` and `affected` whose function can change the model.
+        neighbor: The call of the sequence's first function that is least similar, and so may concern other data.
     """
 
     after_s: float
@@ -58,10 +63,16 @@ class _Expiry(NamedTuple):
     nearest: list[Call]
     affected: list[Call]
     writers: list[Call]
+    neighbor: Call | None
     extra_rank: int
 
     def planned(self, call: Call, client: int = 0) -> PlannedCall:
         return client, call.function.name, pinned(call, self.sequence.calls), None
+
+    def begin_with(self, *calls: PlannedCall) -> Step:
+        """Return the first step, with other calls."""
+        rule, arguments = self.steps[0]
+        return rule, arguments | {"calls": list(calls)}
 
 
 class _Run(NamedTuple):
@@ -136,6 +147,7 @@ class ExpirySweep:
         }
         calls = [call for candidates in followers.values() for call in candidates]
         nearest = [candidates[0] for candidates in followers.values() if candidates]
+        neighbor = _neighbor_of(sequence.calls[0], followers)
 
         def answers_at(now_ns: int) -> list[object]:
             return [model.predict(state, replace(call, called_ns=now_ns)) for call in calls]
@@ -153,7 +165,7 @@ class ExpirySweep:
             extra_rank = NO_EXPIRY if not affected else 0 if self._is_new((duration_s, functions)) else KNOWN_EXPIRY
             writers = [call for call in dict.fromkeys(affected + nearest) if model.has_written(call.function.name)]
             after_s, steps = (after_ns - last.ended_ns) / NANOSECONDS, steps_of(sequence, related.closing)
-            yield _Expiry(after_s, sequence, steps, nearest, affected, writers, extra_rank)
+            yield _Expiry(after_s, sequence, steps, nearest, affected, writers, neighbor, extra_rank)
 
     # -- planning the runs --------------------------------------------------------------------------------------------
 
@@ -169,6 +181,15 @@ class ExpirySweep:
         part = _wait(expiry.after_s * RENEWAL_AT)
         for call in expiry.nearest:
             yield _Run(RENEWAL + extra, [*steps, part, make_calls(expiry.planned(call)), part])
+        if not expiry.affected:
+            return
+        # In these two runs, older data expires while newer data must remain.
+        *earlier, last = expiry.sequence.planned
+        if earlier and not expiry.sequence.waits_s:
+            yield _Run(RENEWAL + extra, [expiry.begin_with(*earlier), part, make_calls(last), part])
+        if expiry.neighbor is not None:
+            older = expiry.begin_with(expiry.planned(expiry.neighbor))
+            yield _Run(RENEWAL + extra, [older, part, make_calls(*earlier, last), part])
 
     def _after_expiry(self, expiry: _Expiry, outcome: Passed) -> Iterator[_Run]:
         """Plan the delays. If a task or a sweeper does the expiring, its write is the moment that matters."""
@@ -205,13 +226,18 @@ class ExpirySweep:
         def plan_delays(outcome: Passed) -> Iterator[_Run]:
             made = [one for one in outcome.history[len(expiry.sequence.calls) :] if not one.is_closing]
             operations = _first_operations(made[0]) if made else {}
-            if not self._is_new((call.function.name, tuple(operations), moment_s == expiry.after_s)):
+            is_affected = call in expiry.affected  # the same operations may have crossed an unrelated expiry
+            if not self._is_new((call.function.name, tuple(operations), moment_s == expiry.after_s, is_affected)):
                 return
-            pause, _ = self._planner.overlap(max(0, 1.25 * LEAD_S - self._machine.step_s))
+            step_s = self._machine.step_s
+            pause, _ = self._planner.overlap(max(0, WITNESS_AFTER_S - step_s))
+            # Long steps make a witness late. A much longer delay would only run into the timeout of a service's client.
+            witness_s = step_s + sum(arguments.get("seconds", step_s) for _, arguments in pause)
+            delay_s = max(ACROSS_S, rounded(witness_s + MIN_OVERLAP_S))
             others = [other for other in expiry.writers if other in expiry.affected or not expiry.affected]
             witnesses = [[*pause, make_calls(expiry.planned(other, 1))] for other in others if self._fit(call, other)]
             for position in reversed(operations.values()):  # the later ones follow a check
-                delayed = make_calls((*expiry.planned(call)[:3], ("delay", ACROSS_S, position)))
+                delayed = make_calls((*expiry.planned(call)[:3], ("delay", delay_s, position)))
                 for witness in [], *witnesses:
                     yield _Run(ACROSS + expiry.extra_rank, [*earlier, delayed, *witness])
 
@@ -247,6 +273,12 @@ def _last_change(answers_at: Callable[[int], object], from_ns: int, until_ns: in
 def _path_of_last(sequence: CallSequence) -> Path:
     *_, (path, _) = paths_in(sequence.calls, sequence.model)
     return path
+
+
+def _neighbor_of(call: Call, followers: Mapping[str, Sequence[Call]]) -> Call | None:
+    """It is made first, and so cannot use a result."""
+    others = (other for other in reversed(followers[call.function.name]) if not other.sources)
+    return next((other for other in others if not is_same_draw(other.generated, call.generated)), None)
 
 
 def _first_of_each_function(calls: Sequence[Call], count: int = MAX_AFFECTED) -> list[Call]:
