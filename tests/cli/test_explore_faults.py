@@ -604,6 +604,7 @@ def test_program_that_its_scenario_kills_at_the_same_write_restarts_once(tmp_pat
     assert report["faults"][0]["checks"][1]["why"] == "job returned after 2 starts"
 
 
+@pytest.mark.timeout(900)  # about fifty runs on PostgreSQL
 def test_ticket_shop_holds_under_all_faults(tmp_path, explore):
     require("postgres")
     plant(None, tmp_path)
