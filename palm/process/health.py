@@ -107,7 +107,7 @@ class ProbeServer:
             is_missing.clear()
 
     def _watch_path(self, loop: asyncio.AbstractEventLoop, is_missing: asyncio.Event) -> None:
-        """This has its own thread, because a `TMPDIR` on a stalled network file system must not stop the heartbeats."""
+        """Report a missing socket. Runs in a thread, so that a stalled `TMPDIR` cannot stop the heartbeats."""
         while not self._is_closed.wait(SOCKET_CHECK_INTERVAL_S):
             if not os.path.exists(self._created_path):
                 with suppress(RuntimeError):  # the loop has closed meanwhile

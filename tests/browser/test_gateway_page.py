@@ -409,7 +409,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
 
 
 def test_replay_button_resumes_a_pipeline_and_asks_before_it_takes_a_risk(browser: Browser, tmp_path: Path) -> None:
-    """It has a tab of its own, because the shared one accepts every dialog."""
+    """The test opens its own tab, because the shared one accepts every dialog."""
     journal, questions = f"sqlite:///{tmp_path}/journal.db", []
 
     def click(id: str, *, confirms: bool) -> None:

@@ -33,7 +33,7 @@ EFFECTS: list[str] = []
 """Each run of a step that has succeeded, as "order step"."""
 
 FAULTS: dict[str, str] = {}
-"""What goes wrong in a step until the repair."""
+"""The fault that each step has until the repair, by "order step"."""
 
 
 def act(order: str, step: str) -> str:

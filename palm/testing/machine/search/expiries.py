@@ -276,7 +276,7 @@ def _path_of_last(sequence: CallSequence) -> Path:
 
 
 def _neighbor_of(call: Call, followers: Mapping[str, Sequence[Call]]) -> Call | None:
-    """It is made first, and so cannot use a result."""
+    """Return a call of the same function with another payload. It will run first, so it must not use `result_of`."""
     others = (other for other in reversed(followers[call.function.name]) if not other.sources)
     return next((other for other in others if not is_same_draw(other.generated, call.generated)), None)
 
