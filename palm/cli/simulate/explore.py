@@ -6,43 +6,27 @@ import json
 import shlex
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from textwrap import indent
 from typing import Any
 
 from palm.cli.output import print_text
+from palm.cli.simulate.explore_search import FaultSearch
+from palm.cli.simulate.explore_titles import NOUNS, describe_line, describe_location, title_of, why_untried
 from palm.cli.simulate.shrink import display_path, save_random_faults
-from palm.cli.simulate.sweep import with_progress, worst_exit_code
+from palm.cli.simulate.sweep import worst_exit_code
 from palm.cli.simulate.verdict import as_json, print_checks, print_notes, print_result, print_warning
-from palm.lab.faults.excuses import FailedMessage, results_by_message
+from palm.lab.faults.excuses import FailedMessage
 from palm.lab.faults.kinds import DEFAULT_KINDS, FaultKind
-from palm.lab.faults.plan import MAX_PROGRAM_KILLS, Missed, plan_faults
-from palm.lab.faults.runs import Outcome, account_of, save_failure, trace_without_fault, try_fault
-from palm.lab.faults.step import Fault
-from palm.lab.kill_search import Plan, plan_kills
-from palm.lab.shrink import Target
-from palm.lab.sweep import SweepTask, parallel_map
+from palm.lab.faults.plan import MAX_PROGRAM_KILLS
+from palm.lab.faults.runs import Outcome, account_of, trace_without_fault
+from palm.lab.kill_search import plan_kills
+from palm.lab.sweep import SweepTask
 from palm.lab.write_log import Location
 from palm.scenario.checks.verdict import MAX_EXAMPLES, Verdict
 from palm.scenario.scenario import Scenario
-from palm.sim.user_code.origin import SourceLine
 
 _VERDICTS = {verdict.exit_code: verdict for verdict in Verdict}
-_NOUNS = {
-    FaultKind.KILL: "kill",
-    FaultKind.KILL_PROGRAM: "program kill",
-    FaultKind.DELAY: "delay",
-    FaultKind.REFUSE: "refusal",
-}
-_PARTICIPLES = {
-    FaultKind.KILL: "killed after",
-    FaultKind.KILL_PROGRAM: "killed after",
-    FaultKind.DELAY: "delayed at",
-    FaultKind.REFUSE: "refused at",
-}
 _NOTHING_TO_TRY = {
     FaultKind.KILL: "no server made a lasting write or sent anything",
     FaultKind.KILL_PROGRAM: "no program made a lasting write or sent anything",
@@ -63,7 +47,7 @@ def explore(
     """Explore each scenario and seed, and return the worst exit code."""
     codes = []
     for task in tasks:
-        search = _Search(task, plan_kills(scenarios[task.path], task.seed), kinds)
+        search = FaultSearch(task, plan_kills(scenarios[task.path], task.seed), kinds)
         search.choose_faults(scenarios[task.path])
         search.run(jobs, keep_going=keep_going, quiet=json_output)
         if json_output:
@@ -76,79 +60,7 @@ def explore(
     return worst_exit_code(codes)
 
 
-@dataclass
-class _Search:
-    """The faults of one scenario and seed."""
-
-    task: SweepTask
-    plan: Plan
-    kinds: tuple[FaultKind, ...]
-    faults: list[Fault] = field(default_factory=list)
-    unplanned: list[Missed] = field(default_factory=list)
-    outcomes: list[Outcome] = field(default_factory=list)
-    files: dict[Fault, Path] = field(default_factory=dict)
-    """The saved scenarios of the failures to report."""
-
-    def choose_faults(self, scenario: Scenario) -> None:
-        if self.plan.baseline.verdict is Verdict.BROKEN:
-            return
-        self.faults, self.unplanned = plan_faults(scenario, self.plan.log, self.kinds)
-        if FaultKind.KILL in self.kinds:
-            self.faults[:0] = self.plan.kills
-            self.unplanned[:0] = [Missed(FaultKind.KILL, *missed) for missed in self.plan.missed]
-
-    def run(self, jobs: int, *, keep_going: bool, quiet: bool) -> None:
-        faults, count = self.faults, Counter[int]()
-        usual = None if self.kinds == DEFAULT_KINDS else results_by_message(self.plan.baseline.history)
-        runs = parallel_map(partial(try_fault, self.task, usual=usual), faults, min(jobs, len(faults)))
-        with closing(runs), closing(with_progress(runs, len(faults), count, quiet=quiet)) as outcomes:
-            for outcome in outcomes:
-                count[0 if outcome.why_void else outcome.exit_code] += 1
-                self.outcomes.append(outcome)
-                if self.failures and not keep_going and not self._needs_next_kill():
-                    break
-        for failure in self.failures if keep_going else self.failures[:1]:
-            subject = "program" if failure.fault.location.server in self.plan.baseline.history.programs else "server"
-            self.files[failure.fault] = save_failure(failure, f"The {subject} is {_title(failure)}.")
-
-    @property
-    def failures(self) -> list[Outcome]:
-        return [outcome for outcome in self.outcomes if outcome.broken]
-
-    @property
-    def tried(self) -> list[Outcome]:
-        return [outcome for outcome in self.outcomes if outcome.is_tried]
-
-    def tried_of(self, kind: FaultKind) -> list[Outcome]:
-        return [outcome for outcome in self.tried if outcome.fault.kind is kind]
-
-    @property
-    def missed(self) -> list[Missed]:
-        untried = [outcome for outcome in self.outcomes if not outcome.is_tried]
-        missed = [Missed(outcome.fault.kind, outcome.fault.location, _why_untried(outcome)) for outcome in untried]
-        return [*self.unplanned, *missed]
-
-    @property
-    def always_broken(self) -> list[Target]:
-        return self._common_failures() if len(self.tried_of(FaultKind.KILL)) > 1 else []
-
-    @property
-    def exit_code(self) -> int:
-        codes = [outcome.exit_code for outcome in (*self.tried, *self.failures)]
-        return worst_exit_code([self.plan.baseline.verdict.exit_code, *(codes or [Verdict.INCONCLUSIVE.exit_code])])
-
-    def _needs_next_kill(self) -> bool:
-        """Until a check has survived some kill, its failure may have nothing to do with the line."""
-        left = self.faults[len(self.outcomes) :]
-        return bool(left) and left[0].kind is FaultKind.KILL and bool(self._common_failures())
-
-    def _common_failures(self) -> list[Target]:
-        tried = self.tried_of(FaultKind.KILL)
-        candidates = tried[0].broken if tried else []
-        return [target for target in candidates if all(target in outcome.broken for outcome in tried)]
-
-
-def _show(search: _Search) -> None:
+def _show(search: FaultSearch) -> None:
     task, baseline = search.task, search.plan.baseline
     is_default = search.kinds == DEFAULT_KINDS
     if baseline.verdict is Verdict.BROKEN:
@@ -167,14 +79,14 @@ def _show(search: _Search) -> None:
     else:
         print_text(f"FAILED  {title}")
     for kind, location, reason in search.missed:
-        fault = f"{_NOUNS[kind]} {'after' if kind.is_kill else 'of'} {_describe(location)}"
+        fault = f"{NOUNS[kind]} {'after' if kind.is_kill else 'of'} {describe_location(location)}"
         print_text(f"missed  the {fault} {'did not happen' if kind.is_kill else 'was not tested'}: {reason}")
     print_warning(baseline.total_failure)
     print_warning(baseline.private_variables)
     print_notes(_notes(search))
 
 
-def _show_outcomes(search: _Search) -> None:
+def _show_outcomes(search: FaultSearch) -> None:
     without_fault = trace_without_fault(search.failures[0]) if search.failures else None
     for outcome in search.outcomes:
         file = search.files.get(outcome.fault)
@@ -183,7 +95,7 @@ def _show_outcomes(search: _Search) -> None:
             continue
         is_repeat = outcome.fault.kind is FaultKind.KILL and outcome.broken == search.always_broken
         if file is not None and is_repeat and outcome is not search.failures[0]:
-            print_text(f"also    {_title(outcome)}")
+            print_text(f"also    {title_of(outcome)}")
         else:
             _show_checks(outcome)
             if file is not None and without_fault is not None and (account := account_of(outcome, without_fault)):
@@ -196,14 +108,14 @@ def _show_outcomes(search: _Search) -> None:
 
 def _show_checks(outcome: Outcome) -> None:
     if (result := outcome.result) is None:
-        print_text(f"FAILED  {_title(outcome)}\n  {outcome.error}")
+        print_text(f"FAILED  {title_of(outcome)}\n  {outcome.error}")
     else:
         checks = [check for check in result.checks if check.verdict is not Verdict.HOLDS]
-        print_checks(result.verdict, _title(outcome), [check for check in checks if check not in outcome.excused])
+        print_checks(result.verdict, title_of(outcome), [check for check in checks if check not in outcome.excused])
         print_notes(result.notes)
     print_notes(_advice(outcome))
     for depth, line in enumerate(reversed(outcome.fault.location.place.callers) if outcome.has_happened else ()):
-        print_text(f"{'from' if depth else 'line'}    {_position(line)}: {line.text}")
+        print_text(f"{'from' if depth else 'line'}    {describe_line(line)}: {line.text}")
 
 
 def _advice(outcome: Outcome) -> list[str]:
@@ -217,7 +129,7 @@ def _advice(outcome: Outcome) -> list[str]:
     if outcome.has_failed_start:
         remedy = "they must allow for an instance that is down, or its start must retry the request"
         return [f"another instance was running, so your own checks count: unless this is a bug, {remedy}"]
-    noun, advice = _NOUNS[outcome.fault.kind], []
+    noun, advice = NOUNS[outcome.fault.kind], []
     if outcome.failed:
         advice += [f"the {noun} failed {_list_messages(outcome.failed)}", *_advice_on_passed_error(outcome)]
     if outcome.unexplained and any(target.check != "custom" for target in outcome.broken):
@@ -252,14 +164,14 @@ def _list_messages(messages: Sequence[FailedMessage]) -> str:
     return ", ".join(shown) + (f" and {more} more" if more else "")
 
 
-def _summary(search: _Search) -> str:
+def _summary(search: FaultSearch) -> str:
     if not (search.faults or search.missed):
         reasons = " and ".join(_NOTHING_TO_TRY[kind] for kind in search.kinds)
         if len(search.kinds) > 1 and FaultKind.DELAY in search.kinds:  # its reason includes the others
             reasons = _NOTHING_TO_TRY[FaultKind.DELAY]
         return f"nothing to try, because {reasons} that `intercept` can reach"
     kinds = [kind for kind in search.kinds if search.tried_of(kind)] or search.kinds[:1]
-    *others, last = (_counted(len(search.tried_of(kind)), _NOUNS[kind]) for kind in kinds)
+    *others, last = (_counted(len(search.tried_of(kind)), NOUNS[kind]) for kind in kinds)
     faults = f"{', '.join(others)} and {last}" if others else last
     summary = f"tried {_counted(_count_lines(search.tried), 'line')} with {faults}"
     if search.failures:
@@ -283,12 +195,12 @@ def _count_lines(outcomes: list[Outcome]) -> int:
     return len({location.place.callers[-1:] or location for location in locations})
 
 
-def _notes(search: _Search) -> list[str]:
+def _notes(search: FaultSearch) -> list[str]:
     notes = list(search.plan.baseline.notes)
     seen = set(notes)
     for outcome in search.tried:
         passing_notes = () if outcome.result is None or outcome.exit_code else outcome.result.notes
-        notes += [f"{_title(outcome)}: {note}" for note in passing_notes if note not in seen]
+        notes += [f"{title_of(outcome)}: {note}" for note in passing_notes if note not in seen]
         seen.update(passing_notes)
     if search.plan.unreachable:
         notes.append(f"not tried, because `intercept` cannot reach them: {', '.join(search.plan.unreachable)}")
@@ -300,7 +212,7 @@ def _notes(search: _Search) -> list[str]:
     return notes
 
 
-def _notes_on_untried(search: _Search) -> list[str]:
+def _notes_on_untried(search: FaultSearch) -> list[str]:
     notes = []
     if left_out := [kind.value for kind in FaultKind if kind not in search.kinds]:
         notes.append(f"kinds of fault not tried: {', '.join(left_out)}; add --faults all")
@@ -321,29 +233,7 @@ def _notes_on_untried(search: _Search) -> list[str]:
     return notes
 
 
-def _why_untried(outcome: Outcome) -> str:
-    diverged = f"the run differed before the {_NOUNS[outcome.fault.kind]}; look for nondeterminism with --guard"
-    return outcome.why_void or diverged
-
-
-def _title(outcome: Outcome) -> str:
-    kind, location = outcome.fault.kind, _describe(outcome.fault.location)
-    if not outcome.has_happened:
-        return f"given a {_NOUNS[kind]} that missed {location}"
-    return f"{_PARTICIPLES[kind]} {location}"
-
-
-def _describe(location: Location) -> str:
-    line = f"at {_position(location.place.callers[-1])}" if location.place.callers else "by a library"
-    function = f"{location.server}.{location.function}" if location.function else location.server
-    return f"{location.operation} {line} in {function}"
-
-
-def _position(line: SourceLine) -> str:
-    return f"{display_path(Path(line.file))}:{line.line}"
-
-
-def _as_json(search: _Search) -> dict[str, Any]:
+def _as_json(search: FaultSearch) -> dict[str, Any]:
     verdict, notes = _VERDICTS.get(search.exit_code), _notes(search)
     kills = [outcome for outcome in search.outcomes if outcome.fault.kind is FaultKind.KILL]
     missed_kills = [missed for missed in search.missed if missed.kind is FaultKind.KILL]
@@ -359,14 +249,14 @@ def _as_json(search: _Search) -> dict[str, Any]:
     }
 
 
-def _other_faults_as_json(search: _Search) -> list[dict[str, Any]]:
+def _other_faults_as_json(search: FaultSearch) -> list[dict[str, Any]]:
     faults: list[dict[str, Any]] = [
         {
             "fault": outcome.fault.kind.value,
             **_outcome_as_json(outcome, search.files.get(outcome.fault)),
             "excused": [check.check for check in outcome.excused],
             "failed_messages": [failed._asdict() for failed in outcome.failed],
-            **({} if outcome.is_tried else {"why": _why_untried(outcome)}),
+            **({} if outcome.is_tried else {"why": why_untried(outcome)}),
             **({"verdict": Verdict.INCONCLUSIVE.value} if outcome.why_void else {}),
         }
         for outcome in search.outcomes
@@ -391,7 +281,7 @@ def _outcome_as_json(outcome: Outcome, file: Path | None) -> dict[str, Any]:
 
 
 def _location_as_json(location: Location) -> dict[str, Any]:
-    lines = [_position(line) for line in reversed(location.place.callers)]
+    lines = [describe_line(line) for line in reversed(location.place.callers)]
     return {
         "line": lines[0] if lines else None,
         "callers": lines[1:],
