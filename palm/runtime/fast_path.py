@@ -147,6 +147,7 @@ class IdleFastPath:
         plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.started_at, call.work.first_called_at))
         plan.stats.record_ends(outcomes, None, now - call.started_at, now)
         plan.run_queue.record_direct_run(plan.queue.name, plan.cost, now - call.started_at, now)
+        call.work.invocation = None  # the cycle would keep the payload until the garbage collector runs
 
     def record_running(self, events: Sequence[Event] = ()) -> None:
         """Tell the state machine and the scheduler about a running message that bypassed them, if there is one.

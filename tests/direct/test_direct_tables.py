@@ -31,7 +31,9 @@ from palm.runtime.user_code.queues.plain_queue import PlainCall
 class Counting(palm.RegisteredServer):
     def count(self, table: pa.Table) -> pa.Table:
         gc.disable()
-        return pa.table({"calls": [sum(type(held) is PlainCall for held in gc.get_objects())]})
+        calls = [held for held in gc.get_objects() if type(held) is PlainCall]
+        # The fast path prepares calls in advance. Those that it discards have no chunk.
+        return pa.table({"calls": [sum(bool(call.effect.batch.payloads) for call in calls)]})
 """
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import time
 from collections import Counter
@@ -16,6 +17,7 @@ from palm.core.client.fast_path import ClientFastPath
 from palm.core.server.fast_path import ServerFastPath
 from palm.core.server.forwarder import Forwarder
 from palm.runtime.fast_path import IdleFastPath
+from palm.runtime.user_code.queues.plain_queue import PlainCall
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testing import simulate
@@ -153,6 +155,22 @@ def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkey
         and used["IdleFastPath.try_handle"] > 100
         and used["ServerFastPath.record_running"] > 10
     )
+
+
+@pytest.mark.parametrize("route", ["work.relay", ["work.relay", "other.relay"]])
+def test_finished_calls_are_freed_without_the_garbage_collector(route) -> None:
+    with simulate(Work, name="work") as sim:
+        sim.serve(Work, name="other")
+        client = sim.client()
+        gc.collect()
+        gc.disable()
+        try:
+            for _ in range(20):
+                client.call(route, b"0")
+            held = [call for call in gc.get_objects() if type(call) is PlainCall and call.effect.batch.payloads]
+        finally:
+            gc.enable()
+    assert len(held) <= 2  # a server may still refer to its last call
 
 
 def test_tasks_and_calls_share_a_thread_alike_with_and_without_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
