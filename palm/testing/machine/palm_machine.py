@@ -474,12 +474,11 @@ def is_built_in(method: object) -> bool:
 def _note_options_without_prefix(machine: type[PalmMachine]) -> None:
     """Only the older options lack the prefix. Such a name may also be the machine's own, so this is not a warning."""
     built_in = [base for base in machine.__mro__ if base.__module__.startswith(PACKAGE)]
-    own = {
-        name: value for base in reversed(machine.__mro__) if base not in built_in for name, value in vars(base).items()
-    }
+    scopes = [dict(vars(base)) for base in machine.__mro__ if base not in built_in]
     for option in (name for base in built_in for name in vars(base) if name in _PREFIXED_OPTIONS):
         name = option.removeprefix("palm_")
-        is_method = inspect.isroutine(own.get(name)) and name != "setup"
+        own = next((scope for scope in scopes if name in scope or option in scope), {})
+        is_method = inspect.isroutine(own.get(name)) and name not in ("setup", "headers")  # those can be methods
         if name in own and option not in own and not is_method:
             notes.add_note(f"{machine.__name__} sets `{name}`, which PALM ignores: the option is `{option}`")
 

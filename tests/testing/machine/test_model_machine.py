@@ -467,6 +467,7 @@ def test_pytest_shows_the_first_failure_at_once_and_steps_that_repeat_it(tmp_pat
         ({"durations": [30]}, "palm_durations"),
         ({"packages": {"limits"}}, "palm_packages"),
         ({"setup": lambda self, sim: None}, "palm_setup"),
+        ({"headers": lambda self: {}}, "palm_headers"),
         ({"sweep": lambda self: None}, None),
         ({"headers": {"user": "ann"}, "palm_headers": {"user": "ann"}}, None),
     ],
@@ -477,3 +478,13 @@ def test_summary_names_an_option_without_its_prefix(attributes, option):
         run(machine_with(**attributes), [])
     named = [note.rpartition(" ")[2] for note in notes.take_notes() if "PALM ignores" in note]
     assert named == ([f"`{option}`"] if option else [])
+
+
+@pytest.mark.parametrize(
+    ("inherited", "own", "is_named"),
+    [("palm_at_most_once", "at_most_once", True), ("at_most_once", "palm_at_most_once", False)],
+)
+def test_summary_names_an_option_that_fails_to_override_an_inherited_one(inherited, own, is_named):
+    notes.take_notes()
+    run(type("Child", (machine_with(**{inherited: False}),), {"__module__": __name__, own: True}), [])
+    assert any("PALM ignores" in note for note in notes.take_notes()) == is_named
