@@ -1,4 +1,4 @@
-"""Recognizes an error that a real client has raised in a simulated test, whose servers it cannot reach."""
+"""Recognizes a real client in a simulated test, whose servers it cannot reach."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from palm.messaging.core import ClientCore
 from palm.sim.user_code.user_files import is_palm_file
 
 ADVICE = (
-    "This error comes from a real client, which cannot reach simulated servers: use `sim.client()` instead of "
+    "This test uses a real client, which cannot reach simulated servers: use `sim.client()` instead of "
     "`palm.Client()`, or `sim.async_client()` instead of `palm.AsyncClient()`."
 )
 _REAL_MODULES = ("palm.net.client_world", "palm.net.host")
@@ -21,6 +21,13 @@ def is_from_real_client(error: BaseException) -> bool:
     """Whether the error has passed through a client of a real cluster. Its class depends on what is running there."""
     frames = [frame for frame, _ in walk_tb(error.__traceback__) if is_palm_file(frame.f_code.co_filename)]
     return any(_is_part_of_real_client(value) for frame in frames for value in list(frame.f_locals.values()))
+
+
+def is_near_real_client(error: BaseException) -> bool:
+    """Whether the code that has failed has a real client in a variable. A real server may have answered that client."""
+    scopes = [scope for frame, _ in walk_tb(error.__traceback__) for scope in (frame.f_locals, frame.f_globals)]
+    clients = [value for scope in scopes for value in list(scope.values()) if issubclass(type(value), ClientConnection)]
+    return any(map(_is_part_of_real_client, clients))
 
 
 def _is_part_of_real_client(value: Any) -> bool:

@@ -1,13 +1,14 @@
 """A newcomer's first mistakes get errors that name the fix."""
 
 import socket
+from contextlib import closing
 
 import pytest
 
 import palm
 from palm.cli.main import main
 from palm.errors import BadRequest, PalmError
-from palm.testing import Simulation, explore
+from palm.testing import Simulation, WeakTestWarning, explore, notes
 from palm.testing.real_clients import ADVICE
 from tests.support.etcd import etcd
 
@@ -84,4 +85,25 @@ def test_real_job_that_finds_a_registry_but_no_server_is_told_too():
         with pytest.raises(palm.NoSuchServer) as raised, Simulation() as sim:
             sim.serve(Likes)
             list(client.submit(client.job([{}], "likes.like")))
-    assert ADVICE in raised.value.__notes__
+    assert ADVICE in notes.take_notes()
+    assert not hasattr(raised.value, "__notes__"), "a test that expects the error may match its whole text"
+
+
+@pytest.mark.parametrize("calls_simulated_server", [False, True])
+def test_failed_assertion_beside_a_real_client_is_told_if_no_function_ran(closed_address, calls_simulated_server):
+    @explore
+    def test(sim):
+        sim.serve(Likes)
+        if calls_simulated_server:
+            sim.client().call("likes.like", {})
+        with closing(palm.Client(closed_address)) as client:
+            raise AssertionError(f"a real server has answered {client}")
+
+    with pytest.raises(AssertionError) as raised:
+        test()
+    assert (ADVICE in raised.value.__notes__) != calls_simulated_server
+
+
+def test_passing_test_that_reaches_no_server_is_told_of_the_simulated_client():
+    with pytest.warns(WeakTestWarning, match=r"sim\.client\(\)"):
+        explore(budget_s=0.1)(lambda sim: sim.serve(Likes) and None)()
