@@ -79,6 +79,21 @@ mapped = mmap.mmap(table.fileno(), 0)
     assert "has left" not in running.output
 
 
+@pytest.mark.parametrize("options", ["readonly=True", "subdir=False"])
+def test_lmdb_with_a_lock_file_gets_a_warning_and_can_be_read(app: App, options: str) -> None:
+    top = f"""
+import lmdb
+options = dict({options})
+with lmdb.open(str(FOLDER / "env"), **options | dict(readonly=False)) as env, env.begin(write=True) as transaction:
+    transaction.put(b"key", b"7")
+env = lmdb.open(str(FOLDER / "env"), **options)
+"""
+    app.write('int(self.transaction.get(b"key"))', top, init="self.transaction = env.begin()")
+    running = app.start()
+    assert app.reports() == [7] * 2
+    assert running.output.count("has left an LMDB environment") == 1, running.output
+
+
 LOCKS = """
 import fcntl, struct
 def new(name, mode):
@@ -124,8 +139,6 @@ def test_file_that_cannot_be_opened_again_gets_a_warning(tmp_path: Path) -> None
 
 
 DATABASES = {
-    "lmdb": ("import lmdb; kept = lmdb.open(PATH)", "an LMDB environment", "kept.close()"),
-    "lmdb-file": ("import lmdb; kept = lmdb.open(PATH, subdir=False)", "an LMDB environment", "kept.close()"),
     "duckdb": (
         "import duckdb; kept = duckdb.connect(PATH)",
         "the writable DuckDB database",

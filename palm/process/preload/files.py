@@ -35,12 +35,10 @@ class _Descriptor:
 
 
 def database_hazards() -> Iterator[str]:
-    """Describe the open databases whose locks a fork would lose, so that workers could corrupt or misread them."""
+    """Describe the open databases in which a fork could lose the writes of an earlier one."""
     for descriptors in _open_files():
         for one in (one for one in descriptors if one.access == os.O_RDWR):
-            if _has_magic(one.fd, _LMDB_LOCK_MAGIC, 0):
-                yield f"an LMDB environment with the lock file {one.path} (if nothing writes to it, set lock=False)"
-            elif _has_magic(one.fd, _DUCKDB_MAGIC, _DUCKDB_MAGIC_OFFSET):
+            if _has_magic(one.fd, _DUCKDB_MAGIC, _DUCKDB_MAGIC_OFFSET):
                 yield f"the writable DuckDB database {one.path} (several workers need read_only=True)"
 
 
@@ -51,7 +49,12 @@ def file_warnings() -> Iterator[str]:
         path = descriptors[0].path
         locks = {lock for one in descriptors for lock in one.locks}
         accesses = {one.access for one in descriptors}
-        if ("POSIX", "WRITE") in locks:
+        if locks and _has_magic(descriptors[0].fd, _LMDB_LOCK_MAGIC, 0):
+            yield (
+                f"an LMDB environment with the lock file {path}, so the workers of --preload can share or exhaust its "
+                "reader slots (if nothing writes to it, set lock=False)"
+            )
+        elif ("POSIX", "WRITE") in locks:
             yield f"a POSIX write lock on {path}, which the workers of --preload do not inherit"
         elif locks:
             yield f"a lock on {path}, so the workers of --preload share its descriptor and position"
