@@ -94,6 +94,15 @@ env = lmdb.open(str(FOLDER / "env"), **options)
     assert running.output.count("has left an LMDB environment") == 1, running.output
 
 
+def test_writable_duckdb_gets_a_warning_and_can_be_read(app: App) -> None:
+    top = 'import duckdb; db = duckdb.connect(str(FOLDER / "data")); db.execute("CREATE TABLE t AS SELECT 7")'
+    app.write('db.execute("SELECT * FROM t").fetchone()[0]', top)
+    running = app.start()
+    assert app.reports() == [7] * 2
+    assert running.output.count("has left the writable DuckDB database") == 1, running.output
+    assert f"write lock on {app.folder / 'data'}," not in running.output
+
+
 LOCKS = """
 import fcntl, struct
 def new(name, mode):
@@ -139,6 +148,8 @@ def test_file_that_cannot_be_opened_again_gets_a_warning(tmp_path: Path) -> None
 
 
 DATABASES = {
+    "lmdb": ("import lmdb; kept = lmdb.open(PATH)", "an LMDB environment", "kept.close()"),
+    "lmdb-file": ("import lmdb; kept = lmdb.open(PATH, subdir=False)", "an LMDB environment", "kept.close()"),
     "duckdb": (
         "import duckdb; kept = duckdb.connect(PATH)",
         "the writable DuckDB database",
@@ -153,7 +164,8 @@ DATABASES = {
 
 
 @pytest.mark.parametrize("name", DATABASES)
-def test_database_is_refused_until_the_advice_is_followed(app: App, name: str) -> None:
+def test_strict_preload_refuses_a_database_until_the_advice_is_followed(app: App, name: str, monkeypatch) -> None:
+    monkeypatch.setenv("PALM_PRELOAD_STRICT", "1")
     opening, cause, remedy = DATABASES[name]
     top = f"PATH = str(FOLDER / 'data'); {opening}"
     app.write(top=top)

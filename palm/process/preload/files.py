@@ -35,11 +35,23 @@ class _Descriptor:
 
 
 def database_hazards() -> Iterator[str]:
-    """Describe the open databases in which a fork could lose the writes of an earlier one."""
-    for descriptors in _open_files():
-        for one in (one for one in descriptors if one.access == os.O_RDWR):
-            if _has_magic(one.fd, _DUCKDB_MAGIC, _DUCKDB_MAGIC_OFFSET):
-                yield f"the writable DuckDB database {one.path} (several workers need read_only=True)"
+    """Describe the open databases whose locks a fork would lose, so that workers could corrupt or misread them."""
+    return filter(None, map(_database_hazard, _open_files()))
+
+
+def _database_hazard(descriptors: list[_Descriptor]) -> str | None:
+    for one in (one for one in descriptors if one.access == os.O_RDWR):
+        if _has_magic(one.fd, _LMDB_LOCK_MAGIC, 0):
+            return (
+                f"an LMDB environment with the lock file {one.path}, whose reader slots the workers can share or "
+                "exhaust (if nothing writes to it, set lock=False)"
+            )
+        if _has_magic(one.fd, _DUCKDB_MAGIC, _DUCKDB_MAGIC_OFFSET):
+            return (
+                f"the writable DuckDB database {one.path}, which can lose the rows that a worker commits "
+                "(if nothing writes to it, set read_only=True)"
+            )
+    return None
 
 
 def file_warnings() -> Iterator[str]:
@@ -49,11 +61,8 @@ def file_warnings() -> Iterator[str]:
         path = descriptors[0].path
         locks = {lock for one in descriptors for lock in one.locks}
         accesses = {one.access for one in descriptors}
-        if locks and _has_magic(descriptors[0].fd, _LMDB_LOCK_MAGIC, 0):
-            yield (
-                f"an LMDB environment with the lock file {path}, so the workers of --preload can share or exhaust its "
-                "reader slots (if nothing writes to it, set lock=False)"
-            )
+        if database := _database_hazard(descriptors):
+            yield database
         elif ("POSIX", "WRITE") in locks:
             yield f"a POSIX write lock on {path}, which the workers of --preload do not inherit"
         elif locks:

@@ -68,7 +68,8 @@ def fork_hazards(heap: Heap, own_fd: int) -> list[str]:
     hazards = []
     if any(map(_is_open, instances_of("_sqlite3", "Connection"))):
         hazards.append("an open SQLite connection")
-    hazards += database_hazards()
+    if os.environ.get("PALM_PRELOAD_STRICT") == "1":  # otherwise a warning, since a program that only reads can work
+        hazards += database_hazards()
     if any(not context.closed for context in instances_of("zmq", "Context")):
         hazards.append(_ZEROMQ)
     # gRPC's threads may not have named themselves yet.
