@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from inspect import CO_OPTIMIZED
 from traceback import walk_tb
 from typing import Any
 
@@ -25,7 +26,10 @@ def is_from_real_client(error: BaseException) -> bool:
 
 def is_near_real_client(error: BaseException) -> bool:
     """Whether the code that has failed has a real client in a variable. A real server may have answered that client."""
-    scopes = [scope for frame, _ in walk_tb(error.__traceback__) for scope in (frame.f_locals, frame.f_globals)]
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    # Only functions count, because the locals of an `eval` can be any object, and reading it would run the user's code.
+    functions = [frame for frame in frames if frame.f_code.co_flags & CO_OPTIMIZED]
+    scopes = [scope for frame in functions for scope in (frame.f_locals, frame.f_globals)]
     clients = [value for scope in scopes for value in list(scope.values()) if issubclass(type(value), ClientConnection)]
     return any(map(_is_part_of_real_client, clients))
 

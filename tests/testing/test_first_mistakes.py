@@ -107,3 +107,16 @@ def test_failed_assertion_beside_a_real_client_is_told_if_no_function_ran(closed
 def test_passing_test_that_reaches_no_server_is_told_of_the_simulated_client():
     with pytest.warns(WeakTestWarning, match=r"sim\.client\(\)"):
         explore(budget_s=0.1)(lambda sim: sim.serve(Likes) and None)()
+
+
+def test_search_for_a_real_client_does_not_read_the_mapping_of_an_eval():
+    class Row:
+        def __getitem__(self, column):
+            return 0
+
+    @explore
+    def test(sim):
+        eval("price / count", {}, Row())
+
+    with pytest.raises(ZeroDivisionError):
+        test()
