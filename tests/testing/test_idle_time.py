@@ -6,6 +6,7 @@ import asyncio
 import random
 import threading
 import time
+from functools import partial
 
 import pytest
 
@@ -13,6 +14,7 @@ import palm
 from palm import RegisteredServer
 from palm.errors import WaitTimeout
 from palm.testing import Simulation, idle_time
+from palm.testing.idle_time import Pace
 
 DAY = 86_400
 
@@ -97,11 +99,12 @@ def observations(seed):
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 12))
 def test_a_run_with_skips_equals_a_full_simulation(seed, monkeypatch):
-    monkeypatch.setattr(idle_time, "MIN_SKIP_NS", 10**10)
+    monkeypatch.setattr(idle_time, "Pace", partial(Pace, min_skip_ns=10**10))
     log, counts, skipped_ns = observations(seed)
-    monkeypatch.setattr(idle_time, "MIN_SKIP_NS", 10**18)
-    full_log, full_counts, _ = observations(seed)
-    assert skipped_ns > 200 * 10**9 and counts == full_counts
+    monkeypatch.setattr(idle_time, "Pace", partial(Pace, min_skip_ns=10**18))
+    full_log, full_counts, full_skipped_ns = observations(seed)
+    assert skipped_ns > 200 * 10**9 and full_skipped_ns == 0
+    assert counts == full_counts
     assert [entry[:2] for entry in log] == [entry[:2] for entry in full_log]
     for entry, expected in zip(log, full_log, strict=True):
         assert entry[2:] == pytest.approx(expected[2:], abs=0.5, rel=0)
