@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import cache_from_source
 from pathlib import Path
 from py_compile import compile as compile_file
@@ -118,7 +119,9 @@ def test_script_has_no_spare_because_it_would_hold_old_code(project: Project) ->
     running = project.made.start("run", "--reload", script=project.script, fresh=True)
     running.wait_for("serves at")
     assert project.answer_after_edit(running, "two")[0] == "two"
-    assert not any(VARIABLE in child.environ() for child in psutil.Process(running.pid).children())
+    for child in psutil.Process(running.pid).children():
+        with suppress(psutil.NoSuchProcess):  # the drained worker may be exiting
+            assert VARIABLE not in child.environ()
 
 
 def test_bytecode_of_an_edited_file_is_removed(tmp_path: Path) -> None:
