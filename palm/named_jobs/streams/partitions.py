@@ -133,15 +133,18 @@ class PartitionedSender:
         stop_at = time.monotonic() + patience_s
         rounds = 0
         while partitions := [partition for partition in partitions if partition.prepare()]:
+            sending = partitions
             # A single partition that lags may have met one slow event, after which the rest is quick.
             if rounds >= (2 if len(partitions) == 1 else 1) and time.monotonic() > stop_at:
+                sending = [partition for partition in partitions if partition.has_failed_try]
+            if not sending:
                 break
             rounds += 1
             sent_at = time.monotonic()
-            ids = [events.id_at(partition.sent[0]) for partition in partitions]
-            endings = self._send(operation, ids, [partition.payload for partition in partitions])
-            share_s = (time.monotonic() - sent_at) / len(partitions)
-            for partition, ending in zip(partitions, endings, strict=True):
+            ids = [events.id_at(partition.sent[0]) for partition in sending]
+            endings = self._send(operation, ids, [partition.payload for partition in sending])
+            share_s = (time.monotonic() - sent_at) / len(sending)
+            for partition, ending in zip(sending, endings, strict=True):
                 partition.on_ending(ending)
                 work_s += share_s if partition.took_ns is None else partition.took_ns / 1e9
         self._has_met_old_server |= batch.has_met_old_server
@@ -172,6 +175,11 @@ class _Partition:
     @property
     def remaining(self) -> Indexes:
         return self._indexes[self._next :]
+
+    @property
+    def has_failed_try(self) -> bool:
+        """Whether the next event has already failed. Postponing it would forget that try, and so repeat it."""
+        return self._failed_try is not None
 
     def prepare(self) -> bool:
         """Encode the next request and store it in `self.payload`. Returns False if no events are left."""

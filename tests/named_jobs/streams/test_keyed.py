@@ -270,6 +270,25 @@ def test_outputs_of_any_number_and_size_equal_the_serial_computation(seed: int, 
     assert calls == Counter([("key", event[0]) for event in events] + [("update", e[0]) for e in events if e[1]])
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_failed_event_runs_once_although_its_batch_runs_out_of_time(seed: int) -> None:
+    choices, calls = random.Random(seed), Counter()
+    words = [f"{choices.choice('abc')}{n}" for n in range(200)]
+    failing = set(choices.sample(words[2 * MIN_BATCH :], 30))
+
+    class FailsSlowly(Seen):
+        def update(self, count: int | None, word: str) -> tuple[int, None]:
+            calls[word] += 1
+            if word in failing:
+                time.sleep(0.3)
+                raise ValueError(word)
+            return (count or 0) + 1, None
+
+    with simulate(FailsSlowly, name="slow", seed=seed) as sim:
+        assert sim.client().run("words", words, "slow.update").ledger.failed == len(failing)
+    assert calls == Counter(words)
+
+
 def test_event_that_misses_its_deadline_makes_no_other_run_again() -> None:
     calls = Counter[int]()
 
