@@ -170,7 +170,7 @@ def test_ctrl_c_ends_the_job_and_prints_the_ledger(letters: Cluster) -> None:
     """
     with piped(letters, "letters.doze") as job:
         assert job.stdin is not None and job.stdout is not None and job.stderr is not None
-        job.stdin.write(b"0\n60\n")
+        job.stdin.write(b"60\n0\n")  # the second result shows that the first line has been sent
         job.stdin.flush()
         assert job.stdout.readline() == b"0\n"
         job.send_signal(signal.SIGINT)
