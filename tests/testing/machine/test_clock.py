@@ -596,7 +596,6 @@ def test_sweep_races_on_a_path_that_needs_an_expiry():
     assert failure.steps[1][1]["seconds"] == 33
 
 
-@pytest.mark.short
 def test_failure_is_shrunk_shown_saved_and_can_be_pasted(monkeypatch):
     machine = variant(servers.TaskMachine, server=servers.EndsAPaidPlan, faults=["delay"])
     options = {"max_examples": 8, "derandomize": False, "database": InMemoryExampleDatabase()}
