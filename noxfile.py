@@ -350,25 +350,10 @@ def fuzz(session: nox.Session) -> None:
 
 
 @nox.session(tags=["release"])
-def releases(session: nox.Session) -> None:
-    """Run the last two releases' own tests of public behaviour against the working tree (`-- COMMIT`: another's).
-
-    Without arguments, it first compares the scheduling with the last release's, and runs a file that is the same in
-    both releases only once. It leaves a file that the working tree has kept to `newest` and CI.
-    """
+def scheduling(session: nox.Session) -> None:
+    """Compare the scheduling in simulated clusters with the previous release's (`-- COMMIT`: another's)."""
     prepare(session)
-    own_tests = ("python", "-m", "tests.released.own_tests")
-    if session.posargs:
-        session.run(*own_tests, *session.posargs)
-    else:
-        run_each(session, [("python", "-m", "tests.released.scheduling"), (*own_tests, "--skip-repeated")])
-
-
-@nox.session(tags=["exhaustive"])
-def releases_whole(session: nox.Session) -> None:
-    """Run the last two releases' own tests of public behaviour, including the files that have not changed since."""
-    prepare(session)
-    session.run("python", "-m", "tests.released.own_tests")
+    session.run("python", "-m", "tests.released.upgrade.scheduling", *session.posargs)
 
 
 @nox.session

@@ -53,12 +53,6 @@ def _toctree(pages: list[str], caption: str = "") -> str:
     return f"\n```{{toctree}}\n{options}\n\n" + "\n".join(dict.fromkeys(pages)) + "\n```\n"
 
 
-def _hide_moved_page(app: Any, name: str, source: list[str]) -> None:
-    """Keep an old address that a released message or docstring names, but leave it out of the sidebar and search."""
-    if source[0].startswith("This page has moved"):
-        source[0] = "---\norphan: true\nnosearch: true\n---\n" + source[0]
-
-
 def _link_folders(app: Any, name: str, source: list[str]) -> None:
     """Point each link to a folder, such as an example's, at a page that shows the folder's files."""
 
@@ -116,7 +110,6 @@ def _write_front_page(app: Any, error: Exception | None) -> None:
 
 def setup(app: Any) -> None:
     app.connect("source-read", _add_contents)
-    app.connect("source-read", _hide_moved_page)
     app.connect("source-read", _link_folders)
     app.connect("html-collect-pages", _folder_pages)
     app.connect("html-page-context", _add_section_search)

@@ -5,8 +5,6 @@ import { ApplicationError, encodeError, isOwnAnswer, PalmError } from "./error.j
 import { encodeJson } from "./payloads.js";
 import { Writer } from "./wire.js";
 
-/** The first revision of the protocol with maxBackoffMs, rate and the delay of a Retry. */
-export const WITH_RETRY_OPTIONS = 2;
 /** Python's limit, about 30 years. */
 const MAX_DELAY_MS = 1e12;
 const MAX_DETAILS_BYTES = 16 << 10;
@@ -36,7 +34,7 @@ export class Retry extends Error {
 }
 
 /** `isShared` says whether the function threw the error for a batch of several messages. */
-export function encodeFailure(thrown, { retries, retryOn = retryByDefault }, { revision }, isShared = false) {
+export function encodeFailure(thrown, { retries, retryOn = retryByDefault }, isShared = false) {
   const failure = new Writer();
   const answer = Array.from(chainOfCauses(thrown)).find((link) => !(link instanceof AggregateError));
   if (isOwnAnswer(answer)) {
@@ -67,8 +65,6 @@ export function encodeFailure(thrown, { retries, retryOn = retryByDefault }, { r
     text += ", but it has no retries: set the option retries";
   } else if (error.delayMs === undefined) {
     failure.flag(4, true);
-  } else if (revision < WITH_RETRY_OPTIONS) {
-    text += ", but a delay needs a `palm run` that is newer than release 0.4.0";
   } else {
     failure.flag(4, true).entry(7, Math.round(error.delayMs * 1000));
   }

@@ -7,10 +7,6 @@ import { varint, Writer } from "./wire.js";
 /** The values of Outcome in protos/worker.proto. */
 const [RESULT, FAILED, NONE, SEVERAL, EXPIRED] = [0, 1, 2, 3, 4];
 const EMPTY = new Uint8Array();
-/** For an instance of release 0.4.0 or earlier, a larger result and all later ones are sent only with the call's outcome. */
-const MAX_STREAMED_BYTES = 64 << 10;
-/** The first revision of the protocol in which a streamed result can be large or name a branch. */
-const WITH_ANY_STREAMED_RESULT = 2;
 
 /** A result of a SourceServer for one branch of the route. */
 export class Output {
@@ -49,7 +45,7 @@ export async function callFunction(definition, call) {
       }
       await writeResults(outcomes, value, folds ? "bytes" : definition.returns, call, !definition.batch);
     } catch (error) {
-      writeOutcome(outcomes, FAILED, encodeFailure(error, definition, call.worker.settings, isShared));
+      writeOutcome(outcomes, FAILED, encodeFailure(error, definition, isShared));
     }
   }
   return work.hasSeenRequest ? encodeStopped(messages) : outcomes.data();
@@ -124,7 +120,7 @@ async function writeResults(outcomes, returned, encoding, call, mayStream) {
 /** Encodes results as the function produces them, and streams them if the caller asked for that. */
 async function collect(results, encoding, { worker, work, first }, mayStream) {
   const encoded = new Writer();
-  let isStreaming = mayStream && first.job.isStreamed;
+  const isStreaming = mayStream && first.job.isStreamed;
   let [count, size, hasBranches] = [0, 0, false];
   for await (const result of results) {
     work.throwIfCancelled();
@@ -137,7 +133,6 @@ async function collect(results, encoding, { worker, work, first }, mayStream) {
     if (hasBranches) {
       encoded.bytes(2, encodeResult(result.branch));
     }
-    isStreaming &&= worker.settings.revision >= WITH_ANY_STREAMED_RESULT || (!hasBranches && data.length <= MAX_STREAMED_BYTES);
     if (isStreaming) {
       const yielded = new Writer().bytes(1, work.reference(first.index)).number(2, count).bytes(3, data);
       await worker.sendResult(hasBranches ? yielded.bytes(4, encodeResult(result.branch)) : yielded);

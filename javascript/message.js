@@ -45,7 +45,7 @@ export class Message {
   }
 
   get store() {
-    return new Store((request, needsNewRelease) => this.#request(request, needsNewRelease));
+    return new Store((request) => this.#request(request));
   }
 
   get call() {
@@ -53,7 +53,7 @@ export class Message {
       const decode = resultDecoderFor(returns);
       const request = new Writer().number(2, CALL).text(3, route).bytes(4, encode(payload)).microseconds(6, timeoutMs);
       request.text(15, checkAffinity(affinity));
-      const answer = await this.#request(request.texts(14, encodeHeaders(headers)), headers !== undefined);
+      const answer = await this.#request(request.texts(14, encodeHeaders(headers)));
       const isNone = answer.count > 0 && (returns ?? "bytes") !== "bytes";
       return isNone ? undefined : decode(answer.values[0]);
     };
@@ -91,12 +91,7 @@ export class Message {
   }
 
   /** Sends a request on behalf of this message, and resolves to its answer. */
-  async #request(request, needsNewRelease = false) {
-    if (needsNewRelease && this.#worker.settings.revision < 1) {
-      throw new PalmError("BadRequest", "atomic operations, ttlMs and headers need a `palm run` that is newer than release 0.2.0", true);
-    }
-    const { deadlineAt, index } = this.#details;
-    const leftMicros = deadlineAt === undefined ? 0 : Math.round(Math.max(0, deadlineAt - performance.now()) * 1000) + 1;
-    return this.#worker.requests.send(request.number(7, leftMicros).bytes(8, this.trace).bytes(10, this.#work.reference(index)));
+  async #request(request) {
+    return this.#worker.requests.send(request.bytes(10, this.#work.reference(this.#details.index)));
   }
 }

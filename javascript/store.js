@@ -101,7 +101,7 @@ export class Store {
       request.bytes(11, Buffer.from(expected));
     }
     request.number(12, checkTtl(ttlMs)).number(13, this.#sessionTtlMs);
-    return this.#send(request, Boolean(operation === COMPARE_AND_SET || operation === INCREMENT || ttlMs || this.#sessionTtlMs));
+    return this.#send(request);
   }
 }
 

@@ -2,6 +2,7 @@
 
 import { errorOfProblem, PalmError } from "./error.js";
 import { encode, encodeHeaders, resultDecoderFor } from "./payloads.js";
+import { oldPeerRefusal } from "./release.js";
 
 const TIMEOUT_MS = 60_000;
 /** A long wait is split into requests of this length, which stay within the usual timeouts of proxies. */
@@ -111,11 +112,14 @@ export class PalmTask {
     }
   }
 
-  /** Reads large results, which the gateway joins with newlines. A gateway of release 0.4.0 does not give their sizes. */
+  /** Reads large results, which the gateway joins with newlines. */
   async #fetchResults(sizes, signal) {
+    if (!sizes) {
+      throw new PalmError("BadRequest", oldPeerRefusal("the gateway"), false);
+    }
     const { body } = (await this.#request("GET", "/result", { signal })).check();
     let offset = 0;
-    return (sizes ?? [body.length]).map((size) => body.subarray(offset, (offset += size + 1) - 1));
+    return sizes.map((size) => body.subarray(offset, (offset += size + 1) - 1));
   }
 
   #request(method, suffix, options) {

@@ -3,10 +3,10 @@
 import { openSync, readSync, writeSync } from "node:fs";
 import { connect } from "node:net";
 import { Worker } from "node:worker_threads";
-import { WITH_RETRY_OPTIONS } from "./failure.js";
 import { frameReader, framed } from "./frames.js";
 import { callFunction } from "./functions.js";
 import { Message } from "./message.js";
+import { oldPeerRefusal } from "./release.js";
 import { Requests } from "./requests.js";
 import { read, text, Writer } from "./wire.js";
 import { Work } from "./work.js";
@@ -22,8 +22,11 @@ const [SETTINGS, WORK, END, ANSWER, CANCEL] = [1, 2, 3, 4, 5];
 const MAX_PENDING_BYTES = 32 << 10;
 const NOTIFY_INTERVAL_MS = 1;
 
+/** The oldest revision of the protocol that this library works with. */
+const MIN_REVISION = 2;
+
 export class WorkerProcess {
-  /** The settings that the instance sends at startup. Release 0.2.0 sends only `db`. */
+  /** The settings that the instance sends at startup. */
   settings = { db: undefined, revision: 0, maxResults: Infinity, maxResultsBytes: Infinity, progressPauseMs: 0 };
   requests = new Requests((request) => this.#send(REQUEST, request));
   #functions;
@@ -121,9 +124,8 @@ export class WorkerProcess {
   async #start() {
     this.#claimPipe = openSync(`${this.#path}.turns`);
     this.#outcomePipe = openSync(`${this.#path}.ended`, "w");
-    const [unsupported] = Object.entries(this.#functions).find(([, { maxBackoffMs, rate }]) => maxBackoffMs || rate) ?? [];
-    if (unsupported && this.settings.revision < WITH_RETRY_OPTIONS) {
-      this.#failToStart(`${unsupported} has maxBackoffMs or rate, which need a \`palm run\` that is newer than release 0.4.0`);
+    if (this.settings.revision < MIN_REVISION) {
+      this.#failToStart(oldPeerRefusal("`palm run`"));
       return;
     }
     try {

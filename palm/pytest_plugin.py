@@ -391,9 +391,7 @@ def pytest_runtest_makereport(
     item.stash[_FAILED] = report.failed
     latest, session = _pop_latest(), item.stash.get(_EXPLORE_SESSION, None)
     if isinstance(item, ScenarioItem):
-        from palm.scenario.fake_compatibility import analyze_fakes
-
-        vars(report)["palm_scenario_warnings"] = [*analyze_fakes(item.scenario).warnings(), *item.run_warnings]
+        vars(report)["palm_scenario_warnings"] = item.run_warnings
         return report
     if latest is None:
         return report
@@ -521,7 +519,7 @@ class ScenarioItem(pytest.Item):
 
         result = run(self.scenario, self.seed)
         self.user_properties.append(("trace", result.trace_hash))
-        self.run_warnings = [text for text in (result.private_variables, *result.notes) if text]
+        self.run_warnings = list(result.notes)
         if result.verdict is not Verdict.HOLDS:
             raise ScenarioFailed(result, self._shrink(result) if result.verdict is Verdict.BROKEN else "")
         if result.total_failure:

@@ -13,7 +13,7 @@ import pytest
 
 import palm
 from palm.testing import Simulation
-from tests.released.interface import documented_names
+from tests.released.manual.interface import documented_names
 from tools import api
 
 SEE_TWIN = re.compile(r"See\s+`(\w+)\.(\w+)`")

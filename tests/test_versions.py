@@ -9,11 +9,13 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
-from tests.released.test_together import RELEASES
+from palm.core.release import OLDEST_PEER, RELEASE
+from tests.released.trees import COMMITS
 
 ROOT = Path(__file__).parents[1]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-NEWEST_HEADING, *EARLIER_HEADINGS = re.findall(r"(?m)^## (.*)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
+CHANGELOG = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+NEWEST_HEADING, *EARLIER_HEADINGS, TABLE_HEADING = re.findall(r"(?m)^## (.*)", CHANGELOG)
 JAVA_VERSION = re.compile(
     r"(?:palm-(?:java|junit)(?:</artifactId>\s*<version>|[:-])|<palm\.version>)(\d+\.\d+\.\d+(?:-SNAPSHOT)?)"
 )
@@ -32,8 +34,24 @@ def test_changelog_opens_with_this_version() -> None:
 
 
 def test_changelog_dates_every_earlier_release_and_names_its_commit() -> None:
-    commits = [re.fullmatch(r"[\d.]+ \(\d{4}-\d\d-\d\d, commit (\w+)\)", heading)[1] for heading in EARLIER_HEADINGS]
-    assert [commit[:7] for commit in reversed(commits)] == [release[:7] for release in RELEASES]
+    """The recent ones have a section each, and the others a row in the last section."""
+    sections = [re.fullmatch(r"([\d.]+) \((\S+), commit (\w+)\)", heading).groups() for heading in EARLIER_HEADINGS]
+    rows = re.findall(r"(?m)^\| ([\d.]+) \| (\S+) \| (\w+) \|$", CHANGELOG.partition(f"\n## {TABLE_HEADING}\n")[2])
+    releases = (sections + rows)[::-1]
+    expected = [(version, commit[:7]) for version, commit in COMMITS.items()]
+    assert TABLE_HEADING == "Earlier releases"
+    assert [(version, commit[:7]) for version, _, commit in releases] == expected
+    days = [date.fromisoformat(day) for _, day, _ in releases]
+    assert days == sorted(days)
+
+
+def test_oldest_peer_is_the_previous_release() -> None:
+    """The tests of mixed clusters run only that one."""
+    assert list(COMMITS)[-1] == OLDEST_PEER
+
+
+def test_processes_state_this_version() -> None:
+    assert RELEASE == VERSION
 
 
 def test_javascript_package_has_this_version() -> None:

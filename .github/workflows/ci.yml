@@ -38,7 +38,7 @@ jobs:
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]' || '[
             "nox -s long_sample", "nox -s packages", "nox -s seeds_sample", "nox -s lowest", "nox -s django6",
-            "nox -s embed", "nox -s newest", "nox -s releases"
+            "nox -s embed", "nox -s newest", "nox -s scheduling"
           ]') }}
     runs-on: ubuntu-24.04
     container:

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import REPOSITORY, Fleet, answer_of, python_path
 
-COMMIT = "7a91420c"
-"""Release 0.15.0."""
+COMMIT = "7f0e7223"
+"""Release 0.16.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

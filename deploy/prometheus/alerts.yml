@@ -160,13 +160,12 @@ groups:
           summary: Instances of server {{ $labels.server }} cannot claim tasks.
           description: "`palm why` shows the cause, as does the label `cause` of palm_task_workers_failing."
 
-      # The second line covers a server's first scrape, and the third covers gateways of earlier releases.
+      # The second line covers a server's first scrape.
       # Application errors count in palm_tasks, but do not move the timestamp.
       - alert: PalmTasksFailed
         expr: |
           max by (server) (palm_task_last_failure_timestamp_seconds > min_over_time(palm_task_last_failure_timestamp_seconds[15m]))
           or max by (server) (abs(time() - (palm_task_last_failure_timestamp_seconds > 0)) < 900)
-          or max by (server) (delta(palm_tasks{state="failed"}[15m]) unless ignoring (state) palm_task_last_failure_timestamp_seconds) > 0
         labels: { severity: warning }
         annotations:
           summary: Tasks of server {{ $labels.server }} have failed.

@@ -205,6 +205,7 @@ tests:
     input_series:
       - *registry_up
       - { series: 'palm_tasks{server="s",state="failed"}', values: 0x4 1x55 }
+      - { series: 'palm_task_last_failure_timestamp_seconds{server="s"}', values: 0x4 300x55 }
       - { series: 'palm_tasks{server="s",state="waiting"}', values: 5x34 0x25 }
       - { series: 'palm_task_dispatchers{server="s"}', values: 1x24 0x35 }
       - { series: palm_journal_up, values: 1x39 0x20 }

@@ -48,8 +48,6 @@ def add_arguments(parser: CommandParser) -> None:
     )
     parser.add_argument("--timeout", type=seconds, default=None, metavar="S", help="seconds to wait for each result")
     parser.add_argument("--record", default="", metavar="FILE", help="append a recording to FILE, for `palm calibrate`")
-    # These abbreviations would be ambiguous with --replace.
-    parser.add_argument("--r", "--re", dest="record", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     named_job.add_options(parser)
     add_header_option(parser)
     add_wait_option(parser)

@@ -14,10 +14,10 @@ _YEAR_1990_S, _YEAR_3000_S = 631_152_000, 32_503_680_000
 
 def status_fields(job: JobInfo, status: JobStatus) -> Iterator[tuple[str, str]]:
     """Yield a label and a text for each line."""
-    if job.state == "running" and (status.owner or status.stages):
-        yield "owner", str(status.owner or "a process of release 0.7.0 or earlier")
+    if job.state == "running" and status.owner:
+        yield "owner", str(status.owner)
     for stage in status.stages:
-        yield "stage", f"{stage.stage}: {_watermark_text(stage)}, {_counts_text(stage)}"
+        yield "stage", f"{stage.stage}: {_watermark_text(stage)}, {stage.waiting:,} waiting, {stage.late:,} late"
         if stage.holdup:
             yield "holdup", stage.holdup
 
@@ -29,8 +29,3 @@ def _watermark_text(stage: StageStatus) -> str:
     if _YEAR_1990_S <= stage.watermark < _YEAR_3000_S:
         return f"watermark {format_time(stage.watermark)}{delay}"
     return f"watermark {stage.watermark}{delay}"  # probably not a Unix time
-
-
-def _counts_text(stage: StageStatus) -> str:
-    bound = "" if stage.is_waiting_exact else "at least "
-    return f"{bound}{stage.waiting:,} waiting, {stage.late:,} late"

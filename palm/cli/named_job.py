@@ -100,7 +100,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
     group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
-    group.add_argument("--s", dest="skip_lines", type=int, help=argparse.SUPPRESS)  # an abbreviation
     group.add_argument("--delimiter", metavar="CHAR", help="character between CSV fields (default: detected)")
     group.add_argument(
         "--quoting", action=argparse.BooleanOptionalAction, help="let quote marks enclose CSV cells (default: detected)"
@@ -112,7 +111,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="COLUMN[,...]",
         help="names for the columns of CSV files that have no header",
     )
-    group.add_argument("--co", dest="continues", help=argparse.SUPPRESS)  # an abbreviation
     group.add_argument("--nulls", action="append", metavar="TEXT", help="CSV text for a missing value; repeatable")
     group.add_argument(
         "--types",

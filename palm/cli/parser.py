@@ -21,7 +21,10 @@ _SYNONYMS = {"serve": "run", "server": "run", "start": "run"}
 
 
 class CommandParser(argparse.ArgumentParser):
-    """An `ArgumentParser` with one-line errors and spelling suggestions. Subparsers use the same class."""
+    """An `ArgumentParser` with one-line errors and spelling suggestions. Subparsers use the same class.
+
+    Options cannot be abbreviated, because a new option would make a working abbreviation ambiguous.
+    """
 
     usage_exit_code = 2
     """Exit code for a usage error."""
@@ -30,6 +33,10 @@ class CommandParser(argparse.ArgumentParser):
     accepts_free_text = False
     """Whether positional arguments include free text, which may begin with a dash."""
     _arguments: Sequence[str] = ()
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        options["allow_abbrev"] = False
+        super().__init__(*arguments, **options)
 
     def error(self, message: str) -> NoReturn:
         if self.accepts_free_text and "required" in message:
@@ -74,4 +81,12 @@ class CommandParser(argparse.ArgumentParser):
         """Return None if the argument is positional."""
         if self.accepts_free_text and _OPTION.fullmatch(arg_string) is None:
             return None
+        name = arg_string.partition("=")[0]
+        if self._is_abbreviation(name):  # argparse would take `--head=a b` for a positional, because of the space
+            return super()._parse_optional(name)
         return super()._parse_optional(arg_string)
+
+    def _is_abbreviation(self, name: str) -> bool:
+        options = self._option_string_actions
+        is_unknown = name.startswith("--") and name != "--" and name not in options
+        return is_unknown and any(option.startswith(name) for option in options)

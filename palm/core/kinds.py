@@ -234,11 +234,7 @@ class Kind:
 
     @property
     def published_name(self) -> str:
-        """The name in the registry. To its callers, and so to older releases, a map-reduce is an ordinary reduction.
-
-        Older releases would fail every message for a stateful kind that they do not know. A `KeyedServer` they first
-        ask for its description, which a `TimedServer` refuses them.
-        """
+        """The name in the registry. To callers, a map-reduce is a plain reduction, and a timed server a keyed one."""
         return {"MapReduceServer": "ReduceServer", "TimedServer": "KeyedServer"}.get(self.name, self.name)
 
 
@@ -265,6 +261,9 @@ KINDS = {
         Kind("TimedServer", stateful=True, hooks=("key", "time", "due", "on_due"), read=_timed),
     )
 }
+
+SELF_ROUTING_KINDS = frozenset(name for name, kind in KINDS.items() if kind.parallel or kind.is_sink or kind.stateful)
+"""The kinds of server that choose the instance for a message themselves, and so offer no slots."""
 
 
 def kind_named(name: str) -> Kind:

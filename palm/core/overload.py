@@ -1,7 +1,6 @@
 """Encodes and decodes the reply with which an overloaded server rejects a message that cannot meet its deadline.
 
-The rejection is sent as `Status.EXPIRED` with a text payload, rather than as a new status. Releases up to 0.2.0 can
-therefore forward the rejection, and count the message as expired.
+The rejection is sent as `Status.EXPIRED` with a text payload, so stages on its way treat the message as expired.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class Overload(NamedTuple):
 def encode_overloaded(server: str, wait_ns: int, *, is_first_stage: bool = False) -> bytes:
     """Return the rejection payload for a message that would have taken about `wait_ns` nanoseconds at `server`.
 
-    `is_first_stage` is encoded as a leading zero, because clients of release 0.3.0 accept no additional field.
+    `is_first_stage` is encoded as a leading zero.
     """
     return f"overloaded {server} {'0' * is_first_stage}{wait_ns // 1_000_000}".encode()
 

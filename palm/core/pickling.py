@@ -1,4 +1,4 @@
-"""Lets the public value classes exchange pickles with other releases."""
+"""Keeps stored pickles of the public value classes loadable when the classes change."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def accept_older_pickles(cls: Class) -> Class:
 
 
 def pickled_by_public_name(cls: Class) -> Class:
-    """Make pickles name the class as `palm.NAME`, which earlier releases can load although its module has moved.
+    """Make pickles name the class as `palm.NAME`, so that they do not depend on where it is defined.
 
     The class's annotations must not be strings that need its module's names.
     """

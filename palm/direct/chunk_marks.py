@@ -1,8 +1,8 @@
-"""Tells the ranges whose chunks end at other rows than in release 0.7.0.
+"""Tells the two rules for where a stored range's chunks end.
 
 A range has the chunks that begin within it, so all who read a file must agree on where they end, or rows would be lost
-or repeated. Release 0.7.0 measured the chunks of Parquet as JSON, and had none without `chunk=`. A range that has been
-cut or begun by the newer rules therefore has its reader's offset wrapped. That release fails to read it.
+or repeated. Release 0.7.0 measured the chunks of Parquet as JSON, and had none without `chunk=`. A range that it cut or
+began keeps those rules. One that follows the current rules has its reader's offset wrapped.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The requests that the client of a direct job sends to workers, and their answers. All are encoded as MessagePack.
 
-Clients and workers of different releases exchange them. A decoder ignores the fields that it does not know, so a new
-field needs a default that means what the earlier releases do.
+During an upgrade, clients and workers of two releases exchange them. A decoder ignores the fields that it does not
+know, so a new field needs a default that means what the previous release does.
 """
 
 from __future__ import annotations
@@ -40,12 +40,11 @@ class Target(Struct, frozen=True):
     spreadsheet: bool
     schema: bytes | None
     partition_by: tuple[str, ...] = ()
-    accepts_tables: bool = False
-    """Whether the client can add returned tables to Parquet files. That of release 0.7.0 cannot."""
-    accepts_provisional: bool = False
-    """Whether the client knows that an empty column's type may be provisional. That of release 0.8.0 does not."""
     earlier_floats: bytes | None = None
-    """The serialized argument for `fit_results`. Workers up to release 0.9.0 ignore it."""
+    """The serialized argument for `fit_results`."""
+    # Workers require these constants. See `is_from_old_client`.
+    accepts_tables: bool = True
+    accepts_provisional: bool = True
 
 
 class SpellingCounts(Struct, frozen=True):
@@ -102,7 +101,7 @@ class Shipping(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         token: The secret for its `FileCall`s.
         window_bytes: The most bytes that it may have in transit in each direction.
-        takes_groups: Whether it may send a `Group`. Workers of 0.15.0 ignore this, and its clients never set it.
+        takes_groups: Whether it may send a `Group`.
     """
 
     token: bytes
@@ -124,11 +123,11 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         run_s: The time after which the worker answers with the rest of the split.
         piece_bytes: Unless it is 0, the worker only cuts up to `max_pieces` of this size off the split.
         slices: For each table, in the order of the input, its slices for the split's partitions.
-        conclusions: What other workers know about the split's file, or None if the client cannot share surveys.
+        conclusions: What other workers know about the split's file.
         survey: If it is set, the worker only makes this survey of the split's file.
-        allows_new_chunks: Whether no worker of release 0.7.0 will get the rest. See `palm.direct.chunk_marks`.
-        known_directories: See `Location`. Releases up to 0.11.0 lack it, so the worker then asks the bucket.
+        known_directories: See `Location`.
         shipping: Set for a shipped job, whose URLs then serve only as names in messages.
+        allows_new_chunks: A constant that workers of 0.16.0 read.
     """
 
     split: InputSplit
@@ -145,11 +144,11 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     piece_bytes: int
     max_pieces: int
     slices: list[list[Slice]]
-    conclusions: Conclusions | None = None
-    survey: Survey | None = None
-    allows_new_chunks: bool = False
-    known_directories: dict[str, bool] = {}
-    shipping: Shipping | UnsetType = UNSET  # not None, which would be sent, and change the traces of other jobs
+    conclusions: Conclusions
+    survey: Survey | None
+    known_directories: dict[str, bool]
+    shipping: Shipping | UnsetType = UNSET  # not None, which workers of 0.16.0 reject
+    allows_new_chunks: bool = True
 
 
 class Failed(Struct, frozen=True):
@@ -216,17 +215,32 @@ class Answer(Struct, kw_only=True):
     """The headers of the CSV files, without those that have the same columns as the one before."""
 
 
-def encode_request(request: SplitRequest, *, needs_current_worker: bool) -> bytes:
-    """Encode a request. Release 0.7.0 would ignore the fields that it does not know, but rejects a list."""
-    return msgspec.msgpack.encode([request] if needs_current_worker else request)
-
-
 def decode_request(payload: bytes) -> SplitRequest:
-    decoded: SplitRequest | tuple[SplitRequest] = _decode_either(payload)
+    decoded: SplitRequest | tuple[SplitRequest] = _REQUEST_DECODER.decode(payload)
     return decoded[0] if isinstance(decoded, tuple) else decoded
 
 
-_decode_either = msgspec.msgpack.Decoder(SplitRequest | tuple[SplitRequest]).decode
+def is_from_old_client(payload: bytes) -> bool:
+    """Whether a request lacks a field that every client since 0.16.0 sends."""
+    decoded: _RequestMarkers | tuple[_RequestMarkers] = _MARKERS_DECODER.decode(payload)
+    request = decoded[0] if isinstance(decoded, tuple) else decoded
+    has_flags = all(target.accepts_tables and target.accepts_provisional for target in request.targets)
+    return not has_flags or request.known_directories is None
+
+
+class _TargetMarkers(Struct):
+    accepts_tables: bool = False
+    accepts_provisional: bool = False
+
+
+class _RequestMarkers(Struct):
+    targets: list[_TargetMarkers]
+    known_directories: dict[str, bool] | None = None
+
+
+# A client of 0.16.0 may send a request as the only item of a list.
+_REQUEST_DECODER = msgspec.msgpack.Decoder(SplitRequest | tuple[SplitRequest])
+_MARKERS_DECODER = msgspec.msgpack.Decoder(_RequestMarkers | tuple[_RequestMarkers])
 
 
 def encode_options(options: ReadOptions, direct_option: str = "direct=True") -> dict[str, Any]:
@@ -239,7 +253,7 @@ def encode_options(options: ReadOptions, direct_option: str = "direct=True") -> 
                 f"function's type hint instead of types=, or omit {direct_option}"
             )
     values = {field.name: getattr(options, field.name) for field in fields(options)}
-    if not options.select:  # releases up to 0.8.0 reject an option that they do not know
+    if not options.select:  # a worker chooses how far to read ahead by whether this key exists
         del values["select"]
     return values | {"types": {column: names[cls] for column, cls in options.types.items()}}
 

@@ -14,6 +14,7 @@ from django.db import Error, connections, transaction
 
 from palm.errors import JournalError
 from palm.journal import named_pipes, replication
+from palm.journal.old_tasks import upgrade_tasks
 from palm.journal.placeholders import with_percent_placeholders
 from palm.journal.schema import MIGRATIONS
 from palm.journal.subscriptions import channel_id
@@ -92,6 +93,7 @@ class DjangoJournal:
 
     def migrate(self) -> None:
         upgrade(self.transaction, self.dialect, self.url, MIGRATIONS)
+        upgrade_tasks(self.transaction, self.dialect)
 
     def _sqlite_path(self) -> str:
         """Ask SQLite for the file, because the setting may be a relative path or a URI. It is "" for memory."""

@@ -159,7 +159,7 @@ def _read_current_task(server: Server, mark: Callable[[str], None]) -> StoredTas
     """Read the current task from the journal. An outage must not fail a task that has not run, so wait it out."""
     while True:
         try:
-            stored = nested(server).client._palm_tasks.table.read(server.message.id)
+            stored = nested(server).client._tasks.table.read(server.message.id)
         except JournalError as error:
             if reached_limit(error):
                 connections.close_all()  # with CONN_MAX_AGE, the last task's connection is still open

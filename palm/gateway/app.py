@@ -17,14 +17,14 @@ from palm.gateway.calls import CallRoutes, CallSettings
 from palm.gateway.dead_letters import DeadLetterRoutes
 from palm.gateway.drain import SHUTDOWN_ERRORS_S, Drain
 from palm.gateway.function_schemas import function_schemas
-from palm.gateway.guard import Guard
+from palm.gateway.guard import PUBLIC_PATHS, Guard
 from palm.gateway.journal_watch import JournalWatch
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
 from palm.gateway.problems import error_response, problem_response
 from palm.gateway.remote import RemoteClient
-from palm.gateway.request_params import path_prefix
+from palm.gateway.request_params import check_query, path_prefix
 from palm.gateway.response import HEADERS
 from palm.gateway.stream import WebSocketRoute
 from palm.gateway.tasks import TaskRoutes
@@ -32,7 +32,7 @@ from palm.gateway.tokens import Scope, Tokens
 from palm.runtime.user_code.middleware import TRACING
 
 _PLAIN_CALL = re.compile(r"/call/[\w,-][\w.,-]*", re.ASCII)
-"""Matches the URL path of a `/call` request if the path needs no percent-decoding or normalizing."""
+"""Matches the URL path of a `/call` request if it has no query, and needs no percent-decoding or normalizing."""
 
 READY_TIMEOUT_S = 0.8
 """The time limit for the readiness check. Kubernetes waits only one second for a probe."""
@@ -103,15 +103,24 @@ class Gateway:
 
     @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        return await self._handle(request, handler, self._scopes.get(request.match_info.handler, Scope.NONE))
+        required = self._scopes.get(request.match_info.handler)  # None if no route matches
+        # The dashboard's page and the probes have no options to misspell, and links and monitors add parameters.
+        checks_query = required is not None and request.path not in PUBLIC_PATHS
+        return await self._handle(request, handler, required or Scope.NONE, checks_query)
 
-    async def _handle(self, request: web.Request, handler: Handler, required: Scope) -> web.StreamResponse:
-        """Check the request's access rights, run its handler, and turn an exception into an error response."""
+    async def _handle(
+        self, request: web.Request, handler: Handler, required: Scope, checks_query: bool = False
+    ) -> web.StreamResponse:
+        """Check the request's access rights and query, run its handler, and turn an exception into an error
+        response.
+        """
         drain = self._drain
         drain.requests += 1
         try:
             response: web.StreamResponse | None = self._guard.check(request, required)
             if response is None:
+                if checks_query:
+                    check_query(request, request.match_info.handler)
                 response = await handler(request)
         except ConnectionError:
             raise  # the client has disconnected

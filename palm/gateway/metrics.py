@@ -146,12 +146,11 @@ def _function_metrics(totals: ClusterTotals) -> Iterator[str]:
         yield from _family(name, kind, help_text, ((labels, getattr(stats, field)) for labels, stats in counts.items()))
     retries = [(_labels(server=key[0], function=key[1]), totals.retries_of(key)) for key, _ in functions]
     yield from _family("palm_messages_retried_total", "counter", "Errors after which the function was retried", retries)
-    timed = {labels: stats for labels, stats in counts.items() if stats.name}  # release 0.1.0 reports no times
-    queued = ((labels, (stats.took_us - stats.ran_us) / 1e6) for labels, stats in timed.items())
+    queued = ((labels, (stats.took_us - stats.ran_us) / 1e6) for labels, stats in counts.items())
     yield from _family("palm_queue_seconds_total", "counter", "Time that messages waited in the instances", queued)
-    ran = ((labels, stats.ran_us / 1e6) for labels, stats in timed.items())
+    ran = ((labels, stats.ran_us / 1e6) for labels, stats in counts.items())
     yield from _family("palm_function_seconds_total", "counter", "Time that messages spent in the function", ran)
-    yield from _histogram(timed)
+    yield from _histogram(counts)
 
 
 def _histogram(functions: Mapping[str, FunctionCounts]) -> Iterator[str]:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from importlib.metadata import version
 from typing import Any, get_args
 
+from palm.core.release import RELEASE
 from palm.gateway.request_params import AFFINITY, PRIORITY, TIMEOUT
 from palm.tasks.requests import When
 from palm.tasks.states import PUBLIC_STATES
 
 Json = dict[str, Any]
+
+_DESCRIPTION = "A query parameter that its route does not list gets status 400, except at /healthz and /readyz."
 
 _STRING = {"type": "string"}
 _BYTES = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
@@ -58,7 +60,7 @@ _SCHEMAS = {
         "properties": {
             "id": _STRING,
             "url": _STRING | {"description": "The path of the task's status"},
-            "warning": _STRING | {"description": "Why the task may never run, or ignored query parameters"},
+            "warning": _STRING | {"description": "Why the task may never run, or how an existing task differs"},
         },
     },
     "Task": {
@@ -119,7 +121,7 @@ def openapi(functions: Iterable[str], signatures: Mapping[str, Json]) -> Json:
     }
     return {
         "openapi": "3.1.0",
-        "info": {"title": "PALM gateway", "version": version("palm-cluster")},
+        "info": {"title": "PALM gateway", "version": RELEASE, "description": _DESCRIPTION},
         "paths": _call_paths(sorted(functions), signatures) | _task_paths() | _operator_paths() | _monitoring_paths(),
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{}, {"token": []}],

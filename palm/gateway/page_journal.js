@@ -14,7 +14,7 @@ const eventTime = at => at >= 631152000 && at < 32503680000 ? dateTime(at) : num
 
 const streamStageView = stage => h("p.note", `${stage.stage}: `,
   stage.watermark === null ? "no watermark yet" : `watermark ${eventTime(stage.watermark)} (${duration(stage.delay_s)} behind)`,
-  `, ${stage.is_waiting_exact ? "" : "at least "}${number(stage.waiting)} waiting, `,
+  `, ${number(stage.waiting)} waiting, `,
   h(`span.${stage.late ? "bad" : ""}`, `${number(stage.late)} late`), stage.holdup && ` · ${stage.holdup}`);
 
 function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_named_job_count: running}) {

@@ -1,6 +1,6 @@
 """Hides the values that error texts quote from clients that have only the read token.
 
-Errors quote keys, cells and results to help the owner of the data, and those of older releases quote whole payloads.
+Errors quote keys, cells and results to help the owner of the data, and stored ones may quote whole payloads.
 """
 
 from __future__ import annotations

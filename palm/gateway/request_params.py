@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from aiohttp import web
 from multidict import istr
 
 from palm.core.route import RouteText
-from palm.errors import BadRequest
+from palm.errors import BadRequest, did_you_mean
 from palm.gateway.guard import granted_scopes
 from palm.gateway.problems import RequestRejected
 from palm.gateway.tokens import require_route
@@ -21,6 +22,7 @@ TIMEOUT = "Palm-Timeout"
 PRIORITY = "Palm-Priority"
 AFFINITY = "Palm-Affinity"
 
+_QUERY_PARAMETERS = "query_parameters"
 _TRACEPARENT = istr("traceparent")
 _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
@@ -31,6 +33,27 @@ _JSON_RANGES = ("*/*", "application/*", "application/json", "application/x-ndjso
 """The `Accept` header values (media ranges) that match a JSON response, from the least specific to the most
 specific.
 """
+
+Handler = TypeVar("Handler")
+
+
+def query_parameters(*names: str) -> Callable[[Handler], Handler]:
+    """Declare the query parameters of a route's handler. A handler without this decorator accepts none."""
+
+    def declare(handler: Handler) -> Handler:
+        setattr(handler, _QUERY_PARAMETERS, names)
+        return handler
+
+    return declare
+
+
+def check_query(request: web.Request, handler: object) -> None:
+    """Raise BadRequest if the request has a query parameter that the route's handler does not declare."""
+    known: tuple[str, ...] = getattr(handler, _QUERY_PARAMETERS, ())
+    for name in request.query:
+        if name not in known:
+            hint = did_you_mean(name[:80], known)
+            raise BadRequest(f"unknown query parameter {name!r:.80}{hint}; expected {', '.join(known) or 'none'}")
 
 
 def route(request: web.Request, text: str | None = None) -> RouteText:

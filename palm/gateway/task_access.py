@@ -107,7 +107,7 @@ class TaskAccess:
         if not published:
             raise Forbidden(
                 f"cannot check who may call {stage}, because its instances do not publish their `callers` options: "
-                "upgrade the server from PALM 0.3.0, or shorten the options to fit its 4 KiB registry record"
+                "restart them with this release, or shorten the options to fit the registry record"
             )
         return [callers for options in published for function, callers in options if function == stage.function]
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
-from difflib import get_close_matches
-from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Mapping
 from urllib.parse import quote
@@ -26,6 +23,7 @@ from palm.gateway.memory import MemoryBudget
 from palm.gateway.problems import RequestRejected, details
 from palm.gateway.redaction import visible_to
 from palm.gateway.remote import RemoteClient
+from palm.gateway.request_params import query_parameters
 from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
@@ -46,17 +44,7 @@ MAX_PREVIEW_BYTES = 10_000
 REGISTRY_TIMEOUT_S = 3.0
 """How long the dashboard's Replay button waits to learn whether a function is `at_most_once`."""
 
-_OUTCOME_WORDS = ("failed", "ended", "failure", "error", "cancelled", "finished", "always")
-"""The values of `when` other than the default, and the words that a caller may write in their place."""
-
-_CONDITIONS = ("expires", "key", "after", "overlap")
-"""Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
-
-_ENQUEUE_PARAMETERS = ("id", "delay", "at", "expires", "key", "unique", "after", "keep")
-
 NO_JOURNAL = "the gateway was started without --journal, so the task is in a file that servers do not read by default"
-
-_warn_once = lru_cache(maxsize=256)(logging.getLogger("palm.gateway").warning)
 
 
 class TaskRoutes:
@@ -91,21 +79,16 @@ class TaskRoutes:
             (Scope.NONE, web.delete("/schedules/{name:[^/]+}", self._unschedule)),
         ]
 
+    @query_parameters("id", "delay", "at", "expires", "key", "limit", "unique", "after", "when", "keep")
     async def _enqueue(self, request: web.Request) -> web.Response:
-        route, options = request_params.route(request), _task_options(request, "expires", "key", "after")
+        route, options = request_params.route(request), _task_options(request)
         id = request.query.get("id", request.headers.get("Idempotency-Key"))
         options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
         read_expires = _time if ":" in request.query.get("expires", "") else _seconds
         options |= {"expires": read_expires(request, "expires"), "key": request.query.get("key")}
-        options["unique"], known = request.query.get("unique"), [*_ENQUEUE_PARAMETERS]
-        if "key" in request.query:  # without a key, `limit` may be a parameter of the caller's own
-            options["limit"] = _whole_number(request, "limit")
-            known.append("limit")
-        options["after"] = request.query.getall("after", [])
-        if _has_condition(request):
-            _refuse_repeated(request, "when")
-            options["when"] = request.query["when"]
-            known.append("when")
+        options |= {"unique": request.query.get("unique"), "limit": _whole_number(request, "limit")}
+        _refuse_repeated(request, "when")
+        options |= {"after": request.query.getall("after", []), "when": request.query.get("when", "done")}
         for parent in options["after"]:
             await self._require_task(request, check_id(parent))
         options |= {
@@ -121,7 +104,7 @@ class TaskRoutes:
             if id == task.id or options["unique"] is not None:
                 warning = await self._check_repeat(task.id, parse_route(route), payload, options)
         body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
-        return _accepted(request, body, *known, warning=warning)
+        return _accepted(request, body, warning)
 
     async def _check_repeat(self, id: str, route: Route, payload: bytes, options: Mapping[str, Any]) -> str:
         """Compare a request with the task that stands for it. Refuses another route, and returns a warning for another
@@ -149,6 +132,7 @@ class TaskRoutes:
             )
         return "; ".join(warnings)
 
+    @query_parameters("id", "state", "server", "function", "limit")
     async def _list(self, request: web.Request) -> web.Response:
         _refuse_repeated(request, "state", "server", "function", "id")
         state, limit = request.query.get("state"), request.query.get("limit", "100")
@@ -160,23 +144,25 @@ class TaskRoutes:
         else:
             with suppress(NoSuchTask):
                 tasks = [await self._client.task(request.query["id"]).info()]
-        return _respond(
-            request, visible_to(request, list(map(as_dict, tasks))), "id", "state", "server", "function", "limit"
-        )
+        return web.json_response(visible_to(request, list(map(as_dict, tasks))))
 
+    @query_parameters("id")
     async def _page(self, request: web.Request) -> web.Response:
         id, may_see_data = check_id(request.query.get("id", "")), Scope.OPERATE in granted_scopes(request)
         page = await self._client.use_tasks(lambda table: _read_page(table, id, may_see_data))
         return web.json_response(visible_to(request, page))
 
+    @query_parameters("target")
     async def _pause(self, request: web.Request) -> web.Response:
         await self._client.use_tasks(lambda table: table.pause(*_query(request, "target")))
         return web.json_response({"paused": await self._client.use_tasks(TaskTable.paused)})
 
+    @query_parameters("target")
     async def _resume(self, request: web.Request) -> web.Response:
         await self._client.use_tasks(lambda table: table.resume(*_query(request, "target")))
         return web.json_response({"paused": await self._client.use_tasks(TaskTable.paused)})
 
+    @query_parameters("state", "server", "function")
     async def _cancel_all(self, request: web.Request) -> web.Response:
         state, server, function = _query(request, "state", "server", "function")
         if not (state or server or function):
@@ -184,6 +170,7 @@ class TaskRoutes:
         count = await self._client.use_tasks(lambda table: table.cancel_all(state or None, server, function))
         return web.json_response({"cancelled": count})
 
+    @query_parameters("wait")
     async def _status(self, request: web.Request) -> web.Response:
         info, results = await self._wait(request)
         status = as_dict(info) | {"url": _url(request, info.id)}
@@ -193,13 +180,14 @@ class TaskRoutes:
             status["results"] = list(map(as_json, results))
         elif info.error is None:
             status["result_sizes"] = list(map(len, results))
-        return _respond(request, status, "wait")
+        return web.json_response(status)
 
+    @query_parameters("wait")
     async def _result(self, request: web.Request) -> web.StreamResponse:
         with self._memory.reservation() as reservation:
             info, results = await self._wait(request)
             if info.finished_at is None:
-                return _accepted(request, as_dict(info), "wait")
+                return _accepted(request, as_dict(info))
             if info.error is not None:
                 raise RequestRejected(HTTPStatus.GONE, str(info.error)) if info.is_cancelled else info.error
             if not results:
@@ -218,12 +206,9 @@ class TaskRoutes:
         await self._queue_again(info.id, resumes=False)
         return _accepted(request, {"id": info.id})
 
+    @query_parameters("id", "confirmed")
     async def _replay_for_button(self, request: web.Request) -> web.Response:
-        """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them.
-
-        This has its own path, because a gateway up to 0.15.0 behind the same address would ignore a parameter of
-        `/tasks/ID/replay`, and repeat the earlier stages.
-        """
+        """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them."""
         id = check_id(request.query.get("id", ""))
         risks = [] if request.query.get("confirmed") == "true" else await self._risks_of_replay(id)
         if not risks:
@@ -261,12 +246,13 @@ class TaskRoutes:
     async def _schedules(self, request: web.Request) -> web.Response:
         return web.json_response(list(map(asdict, await self._client.schedules())))
 
+    @query_parameters("cron", "route", "timezone", "overlap", "keep")
     async def _schedule(self, request: web.Request) -> web.Response:
         if not {"cron", "route"} <= request.query.keys():
             raise BadRequest("a schedule needs the query parameters cron and route")
         route = [stage.strip() for stage in request.query["route"].split(",")]
         require_route(granted_scopes(request), route)
-        options = _task_options(request, "overlap")
+        options = _task_options(request)
         options["headers"] = self._client.forwarded.select_http(request.headers)
         if (overlap := request.query.get("overlap", "true").lower()) not in ("true", "false"):
             raise BadRequest(f"overlap is {overlap!r:.80}; it must be true or false")
@@ -279,7 +265,7 @@ class TaskRoutes:
                 await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
             schedule = await self._client.every(request.query["cron"], route, payload, name=name, **options)
-        return _respond(request, asdict(schedule), "cron", "route", "timezone", "overlap", "keep")
+        return web.json_response(asdict(schedule))
 
     async def _unschedule(self, request: web.Request) -> web.Response:
         _require_call_or_operate(request)
@@ -358,32 +344,12 @@ def _require_call_or_operate(request: web.Request) -> None:
         require_scope(granted_scopes(request), Scope.CALL, f"{request.method} {request.path:.200}")
 
 
-def _accepted(request: web.Request, task: dict[str, Any], *parameters: str, warning: str = "") -> web.Response:
+def _accepted(request: web.Request, task: dict[str, Any], warning: str = "") -> web.Response:
     url = _url(request, task["id"])
-    return _respond(request, task | {"url": url}, *parameters, status=202, headers={"Location": url}, warning=warning)
-
-
-def _respond(
-    request: web.Request,
-    body: Any,
-    *parameters: str,
-    status: int = 200,
-    headers: dict[str, str] | None = None,
-    warning: str = "",
-) -> web.Response:
-    """Return a JSON response, with `warning`, and one if the query has other names than the route's `parameters`.
-
-    Such a request is not refused, because programs written for earlier releases may add parameters of their own.
-    """
-    if unknown := sorted(request.query.keys() - parameters):
-        text = f"ignored unknown query parameters {unknown!a:.200}; expected {', '.join(parameters) or 'none'}"
-        _warn_once(text)
-        warning = f"{warning}; {text}" if warning else text
+    body, headers = task | {"url": url}, {"Location": url}
     if warning:
-        headers = (headers or {}) | {"Palm-Warning": warning}
-        if isinstance(body, dict):
-            body = {"warning": warning} | body
-    return web.json_response(body, status=status, headers=headers)
+        body, headers = {"warning": warning} | body, headers | {"Palm-Warning": warning}
+    return web.json_response(body, status=202, headers=headers)
 
 
 def _url(request: web.Request, id: str) -> str:
@@ -392,10 +358,7 @@ def _url(request: web.Request, id: str) -> str:
 
 
 def _query(request: web.Request, *names: str) -> list[str]:
-    """Return these query parameters. Any other is refused, so that a misspelt filter cannot affect all tasks."""
-    for name in request.query:
-        if name not in names:
-            raise BadRequest(f"unknown query parameter {name!r:.80}; expected {', '.join(names)}")
+    """Return these query parameters, with "" for one that is absent."""
     _refuse_repeated(request, *names)
     return [request.query.get(name, "") for name in names]
 
@@ -407,31 +370,12 @@ def _refuse_repeated(request: web.Request, *names: str) -> None:
             raise BadRequest(f"the query parameter {name} takes one value: send a request for each")
 
 
-def _task_options(request: web.Request, *conditions: str) -> dict[str, Any]:
-    """Return the options that tasks and schedules share. `conditions` are the route's own `_CONDITIONS`."""
-    for name in request.query:
-        if name not in conditions and get_close_matches(name.lower(), _CONDITIONS, cutoff=0.8):
-            raise BadRequest(f"unknown query parameter {name!r:.80}; similar ones here are {', '.join(conditions)}")
+def _task_options(request: web.Request) -> dict[str, Any]:
+    """Return the options that tasks and schedules share."""
     if request_params.AFFINITY in request.headers:
         raise BadRequest("a task cannot have affinity, because any instance may claim it: use /call or /stream")
     keep = _seconds(request, "keep")
     return {"priority": request_params.priority(request)} | ({} if keep is None else {"keep": keep})
-
-
-def _has_condition(request: web.Request) -> bool:
-    """Whether the request has the option `when`. Raises BadRequest if it seems to have it under a misspelt name.
-
-    Earlier releases have ignored `when`, so it stays the caller's own parameter unless the request has `after`, and
-    the value is an outcome. A misspelt `failed` or `ended` counts, so that it is refused.
-    """
-    if "after" not in request.query:
-        return False
-    for name, value in request.query.items():
-        is_similar = name != "when" and get_close_matches(name.lower(), ["when"], cutoff=0.7)
-        if is_similar and value in ("failed", "ended"):
-            raise BadRequest(f"unknown query parameter {name!r:.80}; did you mean when?")
-    values = request.query.getall("when", [])
-    return "done" in values or any(get_close_matches(value.lower(), _OUTCOME_WORDS, cutoff=0.7) for value in values)
 
 
 def _seconds(request: web.Request, name: str) -> float | None:

@@ -55,7 +55,6 @@ class PipeListener:
     login: Login | None = None
 
     def __init__(self, database: str, *channels: str) -> None:
-        # Releases up to 0.8.0 match only the beginning of the name, and so reach only the first channel.
         folder, name = _folder(database), "-".join([*map(channel_id, channels), os.urandom(8).hex()])
         self._path, hidden = os.path.join(folder, name), os.path.join(folder, f".{name}")
         try:

@@ -13,6 +13,7 @@ from weakref import ref
 from palm.errors import JournalError
 from palm.journal.connection_limits import advice_for, reached_limit
 from palm.journal.forks import postponing_forks
+from palm.journal.old_tasks import upgrade_tasks
 from palm.journal.schema import MIGRATIONS, Migration
 from palm.journal.subscriptions import Listener, Subscriptions, pause_listeners
 from palm.journal.upgrade import upgrade
@@ -36,6 +37,11 @@ KEEP_NONE_S = 60.0
 
 LISTEN_TIMEOUT_S = 5.0
 """How long a new listener waits for an answer. Behind a full pooler, it holds one session while awaiting another."""
+
+MAX_OPENING_BATCHES = 4
+"""How many batches of a server's old tasks get their names when the journal is opened. `palm journal migrate` names all
+of them, and a worker those that it is about to run.
+"""
 
 Result = TypeVar("Result")
 
@@ -90,6 +96,7 @@ class PooledJournal:
         """The connections for transactions, whether idle or in use. A `WeakSet` cannot be copied thread-safely."""
         self._migrations = migrations
         self._is_migrated = not migrates
+        self._may_have_old_tasks = migrates
         self._may_lack_connection = False
         """Whether a connection has been refused, or a listener has lost its own, since the last transaction."""
         self._keeps_none_until = 0.0
@@ -136,6 +143,9 @@ class PooledJournal:
             with self._fork_guard():
                 if not self._is_migrated:
                     self._migrate()
+                    self._upgrade_tasks(read_only)
+                elif self._may_have_old_tasks and not read_only:
+                    self._upgrade_tasks(read_only)
                 yield
         finally:
             semaphore.release()
@@ -188,6 +198,17 @@ class PooledJournal:
     def _migrate(self) -> None:
         upgrade(contextmanager(self._transact), self.dialect, self.url, self._migrations)
         self._is_migrated = True
+
+    def _upgrade_tasks(self, read_only: bool) -> None:
+        """Convert old tasks. A reader goes on if that fails, as on a standby, and so does a role without the right."""
+        try:
+            upgrade_tasks(contextmanager(self._transact), self.dialect, MAX_OPENING_BATCHES)
+        except JournalError as error:
+            if error.reason != "refused":
+                if read_only:
+                    return
+                raise
+        self._may_have_old_tasks = False
 
     def _transact(self, read_only: bool) -> Iterator[Transaction]:
         connection, _ = self._begin(lambda connection: connection.begin(read_only))

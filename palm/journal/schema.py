@@ -1,8 +1,9 @@
 """The journal's tables, as a list of migrations.
 
 The schema's version is the number of `MIGRATIONS` that have been applied, and a release refuses a version that is
-higher than its own. A change that earlier releases can ignore goes into `ADDITIONS` instead, which are counted
-separately, so that those releases keep working during a rolling deploy. Never edit either once it has been released.
+higher than its own. The previous release shares the journal during an upgrade, so a change goes into `ADDITIONS`,
+which are counted separately, and drops nothing that the previous release uses. The journals of all releases must open,
+so never edit either list once it has been released. `palm.journal.old_tasks` converts rows.
 
 The column types use PostgreSQL's type names, which SQLite also accepts. `SERIAL_KEY` stands for a generated integer
 primary key that is never reused.
@@ -217,7 +218,7 @@ def _guard(
     """Return a trigger on `palm_tasks` that runs `action`, and then leaves the row alone if `veto` is true."""
     action = action and f"{action}; "
     trigger = f"CREATE TRIGGER {name} {timing} {event} ON palm_tasks FOR EACH ROW WHEN ({when})"
-    # With SECURITY DEFINER, a role that release 0.3.0 uses needs no rights to the new tables.
+    # With SECURITY DEFINER, a role needs no rights to the tables that the trigger reads.
     function = (
         f"CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path "
         f"FROM CURRENT AS $$ BEGIN {action}IF {veto} THEN RETURN NULL; END IF; RETURN NEW; END $$"
@@ -235,8 +236,8 @@ def _guard(
 
 _MUST_NOT_START = "OLD.is_blocked = 1 OR (OLD.start_by <= NEW.started_at AND OLD.crashes = 0)"
 
-# docs/internals/tasks.md describes these columns. The tables are altered in the order in which a dispatcher of
-# release 0.3.0 locks them, to avoid a deadlock.
+# docs/internals/tasks.md describes these columns. The tables are altered in the order in which a dispatcher locks
+# them, to avoid a deadlock.
 TASK_OPTIONS: Migration = (
     "ALTER TABLE palm_schema ADD COLUMN additions INTEGER NOT NULL DEFAULT 0",
     "ALTER TABLE palm_dispatchers ADD COLUMN functions TEXT",
@@ -276,7 +277,7 @@ TASK_OPTIONS: Migration = (
         pattern TEXT NOT NULL,
         PRIMARY KEY (namespace, target)
     )""",
-    # No dispatcher, not even one of release 0.3.0, can claim a task that is blocked, expired or paused.
+    # No dispatcher can claim a task that is blocked, expired or paused.
     _guard(
         "palm_guard_claim",
         "UPDATE OF started_at",
@@ -364,7 +365,7 @@ def _grant_like_tasks(table: str) -> str:
 
 
 _IS_HELD = "EXISTS (SELECT 1 FROM palm_dispatchers WHERE id = OLD.holder)"
-_IS_OF_0_3 = "COALESCE(NEW.vetted_at, 0) <> NEW.started_at"
+_IS_UNVETTED = "COALESCE(NEW.vetted_at, 0) <> NEW.started_at"
 
 CLAIMS: Migration = (
     "ALTER TABLE palm_dispatchers ADD COLUMN claimable TEXT",
@@ -392,7 +393,7 @@ CLAIMS: Migration = (
             "ALTER TABLE palm_schema REPLICA IDENTITY FULL",
         ]
     },
-    # Earlier releases set no holder. They must not claim a task whose function is still running, or one that they
+    # No claim may take a task whose function is still running. One that sets no holder may not take a task that it
     # would resume at the wrong stage or under the wrong identity.
     _guard(
         "palm_guard_stage",
@@ -401,7 +402,7 @@ CLAIMS: Migration = (
         "AND (OLD.holder IS NOT NULL OR (NEW.holder IS NULL AND OLD.resume_stage > 0))",
         "",
         f"{_IS_HELD} OR (OLD.resume_stage > 0 AND (OLD.first_server IS NOT NULL OR OLD.is_split = 1 "
-        f"OR OLD.replay_from IS NOT NULL OR {_IS_OF_0_3}))",
+        f"OR OLD.replay_from IS NOT NULL OR {_IS_UNVETTED}))",
     ),
 )
 
@@ -457,7 +458,7 @@ CONDITIONS_AND_CHECKPOINTS: Migration = (
     # With the whole of `queue`, a route that only just fits into `palm_tasks_ready` would not fit here.
     """CREATE INDEX palm_tasks_by_turn ON palm_tasks (namespace, server, SUBSTR(queue, 1, 200), resume_stage, due_at,
         number) WHERE state = 'ready' AND key_limit IS NOT NULL""",
-    # Earlier releases see no parents of a task with `when`, and would unblock it.
+    # A task with `when` stays blocked until it is decided.
     _guard("palm_guard_when", "UPDATE OF is_blocked", "OLD.run_when IS NOT NULL AND NEW.is_blocked = 0", "", "TRUE"),
     # A parent that is deleted without being done has failed for good, so its dependents need only wait for the others.
     _guard(
@@ -567,7 +568,7 @@ def _version(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[M
     """Return how many migrations and how many additions have been applied."""
     if not tx.execute(FIND_JOURNAL[dialect]):
         return 0, 0
-    [(version, *additions)] = tx.execute("SELECT * FROM palm_schema")  # release 0.3.0 created only the first column
+    [(version, *additions)] = tx.execute("SELECT * FROM palm_schema")  # a journal without additions has one column
     if version > len(migrations):
         raise JournalError(
             f"the journal {url} has schema version {version}, but this release of PALM supports only up to "

@@ -35,26 +35,6 @@ WHERE datname = current_database()
   AND pid NOT IN (SELECT pid FROM pg_locks JOIN pg_class ON oid = relation
                   WHERE pid IS NOT NULL AND relname IN ('palm_jobs', 'palm_tasks') AND NOT pg_table_is_visible(oid))"""
 
-# Releases up to 0.9.0 set no label. A row's `xmax` is the transaction that is updating it. But it can also be one that
-# only references the row, or the id of a group of transactions. The table's lock rules those out.
-#
-# Only PALM's sessions may be ended. A URL can give them another name, but they always have one, and they read the job
-# before they commit.
-UNLABELLED_JOB_WRITERS = """\
-SELECT pid, virtualtransaction, usename,
-       application_name = 'palm'
-       OR (application_name <> ''
-           AND (pid, relation) IN (SELECT pid, relation FROM pg_locks WHERE mode = 'AccessShareLock')) AS may_end,
-       state IS NULL AS is_hidden,
-       CASE WHEN state = 'active' AND wait_event = 'ClientRead' AND query !~* '^[[:space:]]*copy'
-            THEN CAST(extract(epoch FROM now() - state_change) AS FLOAT) END AS silence_s
-FROM pg_stat_activity JOIN pg_locks USING (pid)
-WHERE datname = current_database()
-  AND (state IS NULL OR (state = 'active' AND wait_event = 'ClientRead' AND query !~* '^[[:space:]]*copy'))
-  AND mode = 'RowExclusiveLock'
-  AND EXISTS (SELECT 1 FROM palm_jobs AS job
-              WHERE namespace = ? AND name = ? AND job.xmax = backend_xid AND job.tableoid = relation)"""
-
 LABELLED_TABLE_WRITERS = """\
 SELECT pid, virtualtransaction, usename, true AS may_end, state IS NULL AS is_hidden,
        CASE WHEN state = 'active' AND wait_event = 'ClientRead' AND query !~* '^[[:space:]]*copy'
@@ -64,7 +44,7 @@ WHERE datname = current_database()
   AND locktype = 'advisory' AND mode = 'ShareLock' AND objsubid = 2
   AND classid = {0:d} AND objid = {1:d}"""
 
-# A writer without a label may be an owner with release 0.9.0, but also another job, so it is only reported.
+# A writer without a label may belong to another job or program, so it is only reported.
 UNLABELLED_TABLE_WRITERS = """\
 SELECT pid, virtualtransaction, usename, false AS may_end, false AS is_hidden,
        CAST(extract(epoch FROM now() - state_change) AS FLOAT) AS silence_s

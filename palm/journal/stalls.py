@@ -56,8 +56,7 @@ class Label(NamedTuple):
 def job_label(namespace: str, name: str) -> Label:
     keys = _key("job", namespace), _key("job", name)
     labelled: Statement = queries.LABELLED_JOB_WRITERS.format(*keys), ()
-    unlabelled: Statement = queries.UNLABELLED_JOB_WRITERS, [namespace, name]
-    return Label(keys, f"the job {name!r}", [labelled, unlabelled])
+    return Label(keys, f"the job {name!r}", [labelled])
 
 
 def table_label(job_token: str, table: str) -> Label:
@@ -69,7 +68,7 @@ def table_label(job_token: str, table: str) -> Label:
 
 
 def dispatcher_label(namespace: str, dispatcher: str) -> Label:
-    keys = _key("dispatcher", namespace), _key("dispatcher", dispatcher)  # the same as in release 0.9.0
+    keys = _key("dispatcher", namespace), _key("dispatcher", dispatcher)
     labelled: Statement = queries.DISPATCHER_WRITERS.format(*keys), ()
     return Label(keys, "this worker's tasks", [labelled])
 

@@ -172,7 +172,7 @@ def _try_to_lock(tx: Transaction, dialect: Dialect, tables: Sequence[str], wait_
         # Django's transactions take the write lock at their first write, and wait for it only if they have not read.
         tx.execute("UPDATE palm_schema SET version = version")
         return True
-    schema.exclude_other_migrations(tx)  # first, as every release does
+    schema.exclude_other_migrations(tx)  # first, as in every other process
     tx.execute(schema.FIND_JOURNAL[dialect])
     if wait_ms > LOCK_WAIT_MS:
         # During a long wait for `palm_tasks`, a worker would take one of these and queue up too, which is a deadlock.

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-from typing import Any, Callable, Container, Literal, Mapping, TypedDict
+from typing import Any, Literal, Mapping, TypedDict
 
 from msgspec import Struct
 
 from palm.core.limits import MAX_PRIORITY
 from palm.errors import BadRequest
 from palm.messaging.origin import Origin
-from palm.runtime.user_code.declarations.introspection import lazy_signature
 
 MAX_LISTED = 1_000_000
 """The largest `limit` that `tasks` accepts."""
@@ -78,22 +76,6 @@ class CallSpec(Struct, frozen=True):
             check_trace(self.trace)
         if self.priority or type(self.priority) is not int:
             check_priority(self.priority)
-
-
-def accepted_options(method: Callable[..., Any], **options: Any) -> dict[str, Any]:
-    """Return `options` without those that are unset and that `method` does not accept.
-
-    `method` may be a subclass's override, written before these options existed.
-    """
-    names = _parameter_names(getattr(method, "__func__", method))
-    return {name: value for name, value in options.items() if value or names is None or name in names}
-
-
-@lru_cache(maxsize=64)
-def _parameter_names(function: Callable[..., Any]) -> Container[str] | None:
-    """Return None if the function accepts any keyword."""
-    parameters = lazy_signature(function).parameters
-    return None if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()) else parameters
 
 
 def check_seconds(name: str, value: float | None) -> float | None:

@@ -1,8 +1,7 @@
-"""Keeps the container of `abfss://container@account/path` out of the records that earlier releases read.
+"""Stores the container of `abfss://container@account/path` apart from a job's descriptions.
 
-Releases up to 0.9.0 remove it like a user's name, and refuse a job whose descriptions differ from their own. The table
-`palm_jobs` and all keys therefore have URLs without it, and a separate record has the full descriptions. A job that
-lacks this record matches any container.
+The table `palm_jobs` and all keys have URLs without it, and a separate record has the full descriptions. If a job lacks
+this record, its container is unknown, and it matches any.
 """
 
 from __future__ import annotations

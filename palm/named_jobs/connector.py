@@ -246,6 +246,7 @@ class Connector:
 
     linger_s: float = 0.0
     needs_earlier: Callable[[bytes], bool] | None = None
+    # Users subclass this class, so the prefix keeps internal names from colliding with theirs.
     _palm_is_incremental: bool = False
     """Whether a finished job reads this source again. See `palm.named_jobs.incremental`."""
     _palm_continues: Continues | None = None
@@ -335,6 +336,16 @@ class FileConnector(Connector):
         return False
 
     @property
+    def is_one_file(self) -> bool:
+        """Whether this is a sink that writes all results to a single file."""
+        return False
+
+    @property
+    def replaces_folder(self) -> bool:
+        """Whether this is a sink that deletes the files of earlier jobs when its job finishes."""
+        return False
+
+    @property
     def _palm_uploads_each_result(self) -> bool:
         """Whether this is an open sink that uploads the results of one write at once, each as its own object."""
         return False
@@ -342,3 +353,11 @@ class FileConnector(Connector):
     def _palm_find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
         """Return the errors of results that `write` rejects before it changes anything, by index. It may miss some."""
         return {}
+
+
+def is_one_file(sink: Sink) -> bool:
+    return isinstance(sink, FileConnector) and sink.is_one_file
+
+
+def replaces_folder(sink: Sink) -> bool:
+    return isinstance(sink, FileConnector) and sink.replaces_folder

@@ -16,7 +16,7 @@ from typing import Callable, Sequence
 
 from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.azure_containers import container_in
-from palm.named_jobs.connector import Connector, Continues, Sink
+from palm.named_jobs.connector import Connector, Continues, Sink, replaces_folder
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.incremental import record_finish
 from palm.named_jobs.job_records import JobRecords, has_key_sql
@@ -78,7 +78,7 @@ def check_request(name: str, source: object, sinks: Sequence[Sink]) -> None:
         return
     if name == continues.name:
         raise BadRequest(f"the job {name!r} cannot continue itself: give it a new name, such as {name + '-2'!r}")
-    if any(getattr(sink, "replaces_folder", False) for sink in sinks):
+    if any(map(replaces_folder, sinks)):
         raise BadRequest(
             f"continues= cannot be used with replace=True, which would delete rows of {continues.name!r} whose files "
             f"are not read again: omit replace=, or to rebuild the output, {NEW_FOLDER}"

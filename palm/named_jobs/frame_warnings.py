@@ -22,7 +22,7 @@ MISSING_INTEGERS = "missing integers"
 UNREAD_INDEX = "unread index"
 UNRETURNED_INDEX = "unreturned index"
 UNNAMED_INDEX = "unnamed index"
-TRUNCATED_TIMES = "truncated times"
+TRUNCATED_TIMES = "truncated times"  # only workers of 0.16.0 report it
 REPEATED_HEADER = "repeated header"
 
 

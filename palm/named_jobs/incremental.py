@@ -15,7 +15,8 @@ from palm.core.message import Instance
 from palm.core.route import Route, Stage
 from palm.errors import BadRequest, UnreadableRecord
 from palm.messaging.jobs.message_outcomes import Outcome
-from palm.named_jobs.connector import Connector, FileConnector, Sink
+from palm.named_jobs.connector import Connector, Sink, is_one_file
+from palm.named_jobs.iterable_sources import description_of
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack
 from palm.named_jobs.stored_records import IncrementalRuns, InputFile, RecordKind, RunTotals
@@ -60,9 +61,9 @@ def with_reload_advice(reason: str) -> str:
 def check_sinks(sinks: Sequence[Sink]) -> None:
     """Raise BadRequest unless every run can add to the sinks."""
     for sink in sinks:
-        if isinstance(sink, FileConnector) and getattr(sink, "is_one_file", False):
+        if is_one_file(sink):
             raise BadRequest(
-                f"an incremental job cannot add to the single file {sink.describe()}: "
+                f"an incremental job cannot add to the single file {description_of(sink)}: "
                 "write to a folder, as in 'out/{id}.parquet'"
             )
 

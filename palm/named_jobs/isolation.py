@@ -205,6 +205,6 @@ def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, tr
         payloads = list(chain.from_iterable(groups))
     is_ordered = traits.is_stateful or None in sequences
     ranks = [rank for message in messages for rank in message.all_ranks()] if traits.has_set_aside else []
-    if len(ranks) < len(payloads):  # an earlier release has queued the results
+    if len(ranks) < len(payloads):  # the ranks of some stored results are unknown
         ranks = []
     return Output(id, ids, payloads, form, traits.types.result(), () if is_ordered else sequences, ranks)

@@ -58,7 +58,7 @@ class JobRecords:
         clauses = "AND window_end = ? AND key >= ? AND key < ? ORDER BY key"
         return dict(tx.execute(*self._select("key, value", clauses, group, prefix, prefix + b"\xff")))
 
-    def count(self, tx: Queries, group: int, *, limit: int) -> int:
+    def count(self, tx: Queries, group: int, *, limit: int = 2**63 - 1) -> int:
         rows, parameters = self._select("1", "AND window_end = ? LIMIT ?", group, limit)
         [(count,)] = tx.execute(f"SELECT count(*) FROM ({rows}) AS records", parameters)
         return int(count)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 import re
@@ -11,9 +12,10 @@ from typing import Any, Callable, Mapping, Sequence
 
 import msgspec
 
+from palm.core.release import old_peer_refusal
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.core.text.names import SCHEMAS_REQUEST
-from palm.errors import MessageFailed, NoSuchFunction
+from palm.errors import BadRequest, MessageFailed, NoSuchFunction
 from palm.messaging.core import ClientCore
 from palm.messaging.options import CallSpec
 from palm.named_jobs.data_warnings import DataWarnings
@@ -52,7 +54,6 @@ _UNIFORM_TYPES = {
 _MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
 _UNMARKED_BASE64 = re.compile(rb'"([^"]*)": ?("(?:[\w+/-]{4})*[\w+/-]{2}[\w+/=-]{2}")(?!\t)')
 _LONG_FRACTION = re.compile(rb'\.\d{7,}+["ZzS+-]')
-_JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
 
 # pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
 _encode_row = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
@@ -101,12 +102,8 @@ class JobTypes:
         self._marked_names: set[bytes] = set()
         self._replaced_names: set[bytes] = set()
 
-    def __getstate__(self) -> dict[str, Any]:
-        # An earlier release could not unpickle a source or sink that refers to the classes of the warnings.
-        return {name: value for name, value in vars(self).items() if name not in ("warnings", "frames")}
-
     def __setstate__(self, state: dict[str, Any]) -> None:
-        JobTypes.__init__(self)  # sets the attributes that a source or sink pickled by an earlier release lacks
+        JobTypes.__init__(self)  # sets the attributes that the stored pickle of a source or sink may lack
         vars(self).update(state)
 
     def add_source(self, columns: ColumnType) -> None:
@@ -186,8 +183,7 @@ class JobTypes:
 
     def without_declared(self, columns: Sequence[str]) -> JobTypes:
         """Return a copy whose return hint lacks a sink's partition columns, which its schema would otherwise get."""
-        types = JobTypes()
-        vars(types).update(vars(self))  # `copy` would drop the warnings, as a pickle does
+        types = copy.copy(self)
         types._declared = {name: found for name, found in self.declared_columns().items() if name not in columns}
         return types
 
@@ -367,36 +363,10 @@ def fetch_columns(core: ClientCore, stage: Stage) -> FunctionColumns | None:
         answer = core.run_steps(lambda wake: core.call(wake, f"{stage.server}._stats", SCHEMAS_REQUEST, CallSpec()))
         function = msgspec.json.decode(answer).get("schemas", {}).get(stage.function)
         if function is not None:
-            columns = msgspec.convert(function.get("columns") or _columns_in_schema(function), FunctionColumns)
-            # During an upgrade, the instance that has answered may be one that does not report tables.
-            declared = core.run_steps(core.connect).directory.declared(stage)
-            columns.takes = columns.takes or declared.takes_table
-            columns.returns = columns.returns or "table" * declared.returns_table
-            return columns
+            if "columns" not in function:
+                raise BadRequest(old_peer_refusal(f"an instance of {stage.server}"))
+            return msgspec.convert(function["columns"], FunctionColumns)
     return None
-
-
-def _columns_in_schema(function: dict[str, Any]) -> dict[str, Any]:
-    """Find the numbers and booleans of a payload in its JSON schema, which is all that a server of 0.3.0 reports."""
-
-    def alternatives(schema: dict[str, Any]) -> list[dict[str, Any]]:
-        resolved = []
-        for member in schema.get("anyOf", [schema]):
-            if "$ref" in member:
-                member = function["schemas"][member["$ref"].rpartition("/")[2]]
-            resolved.append(member)
-        return resolved
-
-    fields = {}
-    for record in alternatives(function["payload"].get("application/json", {}).get("schema", {})):
-        for name, field in record.get("properties", {}).items():
-            schemas = alternatives(field)
-            names = {schema.get("type") for schema in schemas}
-            names |= {"integer" for schema in schemas if set(map(type, schema.get("enum", ()))) == {int}}
-            found = next((kind for json_type, kind in _JSON_SCHEMA_TYPES.items() if json_type in names), "string")
-            # Only pydantic gives its fields titles. It parses strings itself, possibly with its own validators.
-            fields[name] = Field("string" if "title" in field or "string" in names else found, "null" in names)
-    return {"payload": fields}
 
 
 def _recode_rows(payloads: list[bytes], columns: Mapping[str, tuple[ColumnType, ColumnType]]) -> dict[int, str]:

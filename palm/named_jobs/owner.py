@@ -1,6 +1,6 @@
 """Records which process runs a stream. The column `palm_jobs.owner` has only a random fencing token.
 
-The record names that token too, so it is ignored once a release that does not write it has taken the job over.
+The record names that token too, so it is ignored from another process's claim until that one writes its own.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ Name = tuple[int | None, str]
 """The sequence number and the id of an event or a result."""
 
 OLDEST = 0
-"""The rank of a result that a release up to 0.5.0 has set aside."""
+"""The rank of a result that was set aside, if its own rank is unknown."""
 
 RANKS_PER_COMMIT = 1 << 20
 """A run starts its ranks at this multiple of its commit number, which is never used twice."""

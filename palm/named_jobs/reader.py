@@ -12,7 +12,7 @@ from typing import Any, Callable, Sequence
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
 from palm.named_jobs.checked_payloads import check_payloads
-from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source, SourceJournal
+from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source, SourceJournal, replaces_folder
 from palm.named_jobs.incremental import is_incremental, with_reload_advice
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
@@ -94,7 +94,7 @@ class Reader:
     def run(self, context: JobContext) -> None:
         source = self._source
         if not isinstance(context.source, FileConnector):
-            self._must_warn_if_endless = any(getattr(sink, "replaces_folder", False) for sink in context.sinks)
+            self._must_warn_if_endless = any(map(replaces_folder, context.sinks))
         if is_incremental(source):
             journal = SourceJournal(self._job.id, partial(self._journal.transact, read_only=True), self._writes.append)
             context = context._replace(source_journal=journal)

@@ -250,7 +250,7 @@ def pack_error(error: PalmError) -> bytes:
             attributes[name] = value
     if isinstance(error, errors.ApplicationError) and "_classes" in attributes:
         public_class = errors.HandlerFailed
-        attributes["details"] = encode_details(error.details)  # as text, which earlier releases keep
+        attributes["details"] = encode_details(error.details)  # as text, because attributes are only simple values
     return pack((public_class.__name__, escape_for_storage(str(error)), attributes))
 
 

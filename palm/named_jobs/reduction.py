@@ -192,7 +192,7 @@ class ReductionSender:
     def _load_history(self, tx: Transaction) -> ReductionHistory:
         if stored := self._records.get(tx):
             return msgspec.msgpack.decode(stored, type=ReductionHistory)
-        if self._job.ledger.delivered:  # releases up to 0.6.0 store no keys
+        if self._job.ledger.delivered:  # the keys of those results are unknown
             return ReductionHistory(earlier_keys=None)
         return ReductionHistory(earlier_keys=set())
 

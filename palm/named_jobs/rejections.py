@@ -26,7 +26,7 @@ class MessageResults(msgspec.Struct, array_like=True, omit_defaults=True, gc=Fal
     id: str
     results: bytes | tuple[bytes, ...]
     ranks: Ranks | None = None
-    """None unless the job is a stream. Releases up to 0.5.0 neither write nor read it."""
+    """None unless the job is a stream, and if the ranks are unknown."""
 
     def all_ranks(self) -> tuple[int, ...]:
         return (self.ranks,) if isinstance(self.ranks, int) else self.ranks or ()

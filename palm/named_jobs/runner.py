@@ -50,7 +50,9 @@ from palm.named_jobs.status import forget_status
 from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
+from palm.named_jobs.streams.waiting_count import keep_waiting_counts
 from palm.named_jobs.table_results import writes_tables_as_rows
+from palm.named_jobs.upgrade import upgrade_stages
 from palm.named_jobs.waiting_results import WaitingResults
 from palm.ports.journal import Transaction, confirmed_reads
 
@@ -228,27 +230,28 @@ class NamedJobRunner:
         if last_commit is not None:  # the owner is the same if an attempt has succeeded without a reply
             condition = f"WHERE palm_jobs.commits = {last_commit:d} OR palm_jobs.owner = excluded.owner "
         source, sinks = as_stored(self._source), json.dumps(list(map(as_stored, self._sinks)))
-        insert = partial(
-            tx.execute,
+        sql = (
             "INSERT INTO palm_jobs "
             "(namespace, name, token, source, route, sinks, owner, state, created_at, updated_at) "
             "VALUES (?, ?, ?, ?, ?, ?, ?, 'running', ?, ?) ON CONFLICT (namespace, name) DO UPDATE "
             "SET owner = excluded.owner, state = 'running', error = '', updated_at = excluded.updated_at "
-            f"{condition}RETURNING is_read, commits, retries, acked",
-            [*key, owner[:8], source, json.dumps(self._spec.route), sinks, owner, now, now],
+            f"{condition}RETURNING is_read, commits, retries, acked"
         )
-        # Write the row before reading it. The write waits for any commit by the previous owner, and prevents further
-        # ones.
-        if not (row := insert()):
+        insert = sql, [*key, owner[:8], source, json.dumps(self._spec.route), sinks, owner, now, now]
+        # Write the row before reading the job. The write waits for any commit by the previous owner, and prevents
+        # further ones.
+        owner_query = "SELECT owner FROM palm_jobs WHERE namespace = ? AND name = ?", key
+        previous_owners, row = tx.execute_batch([owner_query, insert])
+        if not row:
             return None
         job, position = self._find_job(tx)
         inheritance = self._find_inheritance(tx, job)
         if job is None:
             tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)
-            row = insert()
+            row = tx.execute(*insert)
             job, position = self._find_job(tx)
         assert job is not None, "the job has just been inserted"
-        if not job.ledger.sent:  # a job of an earlier release gets them when it finishes, so that a typo does not last
+        if not job.ledger.sent:  # a begun job that lacks them gets them when it finishes, so that a typo does not last
             save_descriptions(tx, job.id, self._source, self._sinks)
         if inheritance is not None:
             inheritance.save(tx, job.id)
@@ -259,6 +262,9 @@ class NamedJobRunner:
         tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.journal.commits, job.id])
         JobRecords(job.id, RecordKind.MERGE_PROGRESS).clear(tx)
         if tx.execute("SELECT 1 FROM palm_streams WHERE job = ?", [job.id]):  # a new stream waits for its servers first
+            previous_owner = previous_owners[0][0] if previous_owners else ""
+            upgrade_stages(tx, job.id)
+            keep_waiting_counts(tx, job.id, previous_owner, owner)
             save_owner(job.id, self._core, tx)
         chunks_query = "SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id]
         queries = [chunks_query, stored_warnings_query(job.id), first_failures_query(job.id)]

@@ -13,7 +13,7 @@ from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.failed_timers import EVENT_ROWS
 from palm.named_jobs.streams.stages import NO_WINDOW
 from palm.named_jobs.streams.tables import TIMERS, StateTable
-from palm.named_jobs.streams.waiting_count import MAX_SCANNED_ROWS, Waiting, load_waiting
+from palm.named_jobs.streams.waiting_count import load_waiting
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.ports.journal import Row, Transaction
 from palm.wire.streams import NO_TIMER
@@ -43,10 +43,10 @@ class StageStatus(NamedTuple):
         watermark: The event time in seconds, or None if there is no watermark yet.
         delay_s: How far the watermark is behind the clock. None without a watermark, and in a finished job.
         waiting: The events that a timed stage has stored until the watermark passes them. A window takes them at once.
-        is_waiting_exact: False if `waiting` is a lower bound, as it can be while release 0.7.0 runs the job.
         late: The late events that have not been replayed.
         is_pending: Whether any window, event or timer waits for the watermark.
         holdup: A sentence that names the source or partition that holds the watermark back, or "".
+        is_waiting_exact: Always true. It is a documented key of `palm jobs show --json`.
     """
 
     stage: str
@@ -54,14 +54,14 @@ class StageStatus(NamedTuple):
     watermark: float | None
     delay_s: float | None
     waiting: int
-    is_waiting_exact: bool
     late: int
     is_pending: bool
     holdup: str
+    is_waiting_exact: bool = True
 
 
 class JobStatus(NamedTuple):
-    """`owner` is None if the job is not a running stream, or if release 0.7.0 or an earlier one runs it."""
+    """`owner` is None if the job is not a running stream."""
 
     owner: Owner | None = None
     stages: Sequence[StageStatus] = ()
@@ -105,7 +105,6 @@ def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list
             watermark = watermark_us / US_PER_S
             delay_s = None if job.state == "finished" else round(max(0.0, now - watermark), 3)
         is_timed = shape == TIMERS
-        waiting = _load_all_waiting(tx, job.id, index, owner) if is_timed else Waiting(0)
         pending = StateTable(job.id, RecordKind.AGENDA - index if is_timed else index).page(tx, 1, until=NO_TIMER - 1)
         holdup = (
             JobRecords(job.id, RecordKind.WATERMARK_HOLDER).get(tx, (index, b"")) if job.state == "running" else None
@@ -116,8 +115,7 @@ def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list
                 position=index,
                 watermark=watermark,
                 delay_s=delay_s,
-                waiting=waiting.events,
-                is_waiting_exact=waiting.is_exact,
+                waiting=_load_all_waiting(tx, job.id, index, owner) if is_timed else 0,
                 late=late.get(index, 0),
                 is_pending=bool(pending),
                 holdup=(holdup or b"").decode(),
@@ -126,8 +124,6 @@ def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list
     return stages
 
 
-def _load_all_waiting(tx: Transaction, job: int, index: int, owner: str) -> Waiting:
+def _load_all_waiting(tx: Transaction, job: int, index: int, owner: str) -> int:
     """Count the events in a timed stage's agenda, and those that failed timers hold back."""
-    in_agenda = load_waiting(tx, job, index, owner)
-    held = JobRecords(job, RecordKind.FAILED_TIMERS - index).count(tx, EVENT_ROWS, limit=MAX_SCANNED_ROWS)
-    return Waiting(in_agenda.events + held, in_agenda.is_exact and held < MAX_SCANNED_ROWS)
+    return load_waiting(tx, job, index, owner) + JobRecords(job, RecordKind.FAILED_TIMERS - index).count(tx, EVENT_ROWS)

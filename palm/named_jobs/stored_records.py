@@ -4,14 +4,17 @@ A row is `(job, stage, window_end, key, value)`. If `stage` is an index in the j
 stage. A keyed stage stores the user's bytes at `window_end` 0, a windowed stage at the window's end, and a timed stage
 stores a `TimedState` at 1.
 
-A negative `stage` is a `RecordKind`. Such records need no migration: a release that does not know one ignores it, and
-deletes it with the job. Releases share journals, so never change a number or a format. Values are MessagePack unless
-their kind says otherwise. `job_records.py` reads and writes them.
+A negative `stage` is a `RecordKind`. A new kind needs no migration: a process that does not know it ignores it, and
+deletes it with the job. Values are MessagePack unless their kind says otherwise. `job_records.py` reads and writes
+them.
 
-Some stored formats are outside this table, and must not change either:
+The jobs of every release must stay readable, and the previous release may continue a job during an upgrade. So never
+reuse a number, and write only what the previous release can read. Convert an old format in `upgrade.py`.
+
+The same holds for these formats outside this table:
 
 - `palm_jobs.source` ends with `CONTINUED_SUFFIX` once another job continues this one (`continuation.py`).
-- `palm_jobs.sent` is -1 in place of 0 for a job that older releases must not create again (`continuation.pin`).
+- `palm_jobs.sent` is -1 in place of 0 for a job that has sent nothing and is pinned (`continuation.pin`).
 - The checksum in a file source's position counts rows in its higher bits (`parquet_checksum.py`).
 - A direct job's offset is wrapped in a dict if its chunks follow the newer rules (`chunk_marks.py`).
 """
@@ -251,7 +254,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
 
 class AgendaSummary(msgspec.Struct):
-    """What a timed stage remembers of its events. Release 0.7.0 cannot load one that has more fields."""
+    """What a timed stage remembers of its events."""
 
     newest_us: int
     arrivals: int = 0

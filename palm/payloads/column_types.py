@@ -341,7 +341,7 @@ class FunctionColumns(msgspec.Struct):
 
     Attributes:
         takes: The kind of its parameter, if that matters to a source: `arrow` or `pandas` for a table, `text`, or
-            `json`, which releases up to 0.14.0 do not report.
+            `json`.
         returns: The kind of its result, if that matters to a sink: `table`, which includes arrays, or `named tuple`.
     """
 

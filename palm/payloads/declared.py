@@ -3,7 +3,7 @@ clients know how to encode strings for each function.
 
 The bytes of a payload do not show whether the payload is plain text or JSON. For example, `123` can be a plain-text
 string or a JSON number. The same string also has two encodings: `red` as plain text, and `"red"` with quotes as JSON.
-Payloads carry no type tag, because older releases and workers in other languages would treat the tag as part of the
+Payloads carry no type tag, because workers in other languages would treat the tag as part of the
 data. To resolve the ambiguity between text and JSON, the client looks up whether a function's argument and result are
 plain text or JSON, and adds or removes the JSON quotes itself.
 """
@@ -36,12 +36,11 @@ class DeclaredTypes(NamedTuple):
     `has_marks` is true if the result is JSON that may have marks (see `palm.payloads.marks`).
 
     `takes_table` is `arrow` or `pandas` if the argument is a table, and `returns_table` is true for a table or an
-    array. Instances of releases up to 0.7.0 accept and return those too, but do not say so.
+    array.
 
-    `returns_json` is true if the result is JSON. Instances of releases up to 0.10.0 say so only through `has_marks`.
+    `returns_json` is true if the result is JSON. The string form omits it if `has_marks` implies it.
 
-    `is_unary` is true for a Python function that is neither a generator nor hinted to return an iterator. Instances of
-    releases up to 0.10.0 do not say so.
+    `is_unary` is true for a Python function that is neither a generator nor hinted to return an iterator.
     """
 
     argument: StringForm = StringForm.OTHER

@@ -1,7 +1,7 @@
 """Adds facts to a JSON payload that JSON has no syntax for, such as "this string stands for bytes".
 
-A mark is a fixed run of tabs and spaces after a string or a key. JSON parsers skip it, so older releases and other
-languages read the same value as without it. Anyone can write a mark, so a server never skips validation because of one.
+A mark is a fixed run of tabs and spaces after a string or a key. JSON parsers skip it, so other languages read the
+same value as without it. Anyone can write a mark, so a server never skips validation because of one.
 """
 
 from __future__ import annotations

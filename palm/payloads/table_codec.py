@@ -25,7 +25,7 @@ _ROW_ADVICE = (
 )
 _PARQUET_ADVICE = (
     "the payload is a Parquet file, and not an Arrow IPC stream: for a table parameter, start a new job over "
-    "Files(path) without format='whole', with a client and servers after 0.7.0 (any old output stays)"
+    "Files(path) without format='whole' (any old output stays)"
 )
 
 

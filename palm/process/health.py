@@ -169,7 +169,7 @@ def _probe(name: str, timeout_s: float) -> Health | None:
         except (OSError, ValueError):
             return Health(server, False, False, f"{server} {short_id} does not answer within {timeout_s:g} s")
     label = f"{reply['server']} {reply['instance']}"
-    if problem := reply.get("not_alive"):  # earlier releases only report "draining"
+    if problem := reply.get("not_alive"):
         problem = "; ".join(dict.fromkeys(filter(None, f"{problem}; {reply.get('not_ready', '')}".split("; "))))
         return Health(reply["server"], False, False, f"{label} must be restarted: {problem}", problem)
     if reply["draining"]:

@@ -1,24 +1,31 @@
-"""Warns at startup if running instances with the same server name offer different functions.
-
-Instances with different functions may run another version of the server, or belong to another project that uses the
-same registry.
-"""
+"""Compares an instance that is starting with the running instances that have the same server name."""
 
 from __future__ import annotations
 
 import logging
 from typing import Collection
 
-from palm.errors import RegistryError
+from palm.errors import NameTaken, RegistryError
 from palm.ports.registry import Registry
 from palm.process.terminal import say
 from palm.runtime.registry.directory import decode_instances
+from palm.runtime.registry.registration import LEASE_TTL_S
 from palm.wire.record import instances_prefix
+
+
+async def refuse_old_siblings(registry: Registry, cluster: str, server: str) -> None:
+    """Raise NameTaken if the server has an instance that is too old to share its store and its leader with this one."""
+    listing = await registry.get(instances_prefix(cluster, server))
+    for other in decode_instances(listing.records):
+        if other.is_too_old:
+            raise NameTaken(f"{other.refusal} (a crashed instance disappears after {LEASE_TTL_S} s)")
 
 
 async def warn_of_name_clash(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
     """Log a warning if a running instance has the same server name as this one but different functions. Only the first
     such instance is reported. Does nothing if the registry is unavailable.
+
+    Such an instance may run another version of the server, or belong to another project that uses the same registry.
     """
     try:
         listing = await registry.get(instances_prefix(cluster, server))

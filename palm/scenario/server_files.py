@@ -61,12 +61,12 @@ def load_fake(path: Path, name: str) -> Callable[..., object]:
     return callable_in(module, path, name)
 
 
-def load_with_fakes(path: Path, name: str) -> Callable[[Any], object]:
-    """Do as `load_function` does, but reuse the modules of the run's fakes instead of executing their files again."""
+def load_with_fakes(path: Path, name: str) -> tuple[ModuleType, Callable[[Any], object]]:
+    """Return a file's module and function. It reuses the modules of the run's fakes, and executes other files again."""
     if (shared := fakes.module_of(path)) is not None:
-        return _entry_point(shared, path, name, ())
+        return shared, _entry_point(shared, path, name, ())
     module = _load(path, 0)
-    return _entry_point(module, path, name, _loaded_siblings.values())
+    return module, _entry_point(module, path, name, _loaded_siblings.values())
 
 
 def _entry_point(module: ModuleType, path: Path, name: str, siblings: Iterable[ModuleType]) -> Callable[..., object]:
@@ -116,7 +116,7 @@ def _load(path: Path, seed: int, before_running: Callable[[ModuleType], None] = 
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         raise ScenarioError(f"{path} does not load: {describe_error(error, path)}") from error
     sandbox.adopt(module)
-    fakes.on_executed(module)
+    fakes.add_copies([module, *_loaded_siblings.values()])
     return module
 
 

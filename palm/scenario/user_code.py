@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from traceback import extract_tb
+from types import ModuleType
 from typing import Any
 
 from palm.errors import ScenarioError
 from palm.scenario import fakes
-from palm.scenario.fake_compatibility import Global
+from palm.scenario.model import Scenario
 from palm.scenario.modules import Module, loaded_with, unloaded_files
 from palm.scenario.server_files import as_script, load_class, load_fake, load_function, load_with_fakes
 from palm.scenario.sources import CodeRef
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.shared_modules import SharedModules
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 from palm.wire.schemas import allow_schema_conflicts
@@ -36,10 +39,26 @@ def function_of(code: CodeRef) -> Callable[[Any], object]:
     return _import_in_sandbox(code.module, code.class_name, 0)
 
 
-def fake_of(code: CodeRef) -> Callable[..., object]:
+def fake_of(scenario: Scenario, service: str, code: CodeRef) -> Callable[..., object]:
     """Load a fake's web application. The run's checks and programs share its module, and the user's that it imports."""
-    shared = fakes.start_sharing()
-    shared.replace_copies(shared.modules)
+    return fakes.load_fake(scenario, service, partial(_load_application, code))
+
+
+def check_of(code: CodeRef) -> Callable[[Any], object]:
+    """Load a check, which sees what the run's fakes have recorded."""
+    module, function = _load_with_fakes(code)
+    fakes.add_check(code, module, function)
+    return function
+
+
+def program_of(name: str, code: CodeRef) -> Callable[[Any], object]:
+    """Load a program, which sees what the run's fakes record."""
+    module, function = _load_with_fakes(code)
+    fakes.add_program(name, code, module, function)
+    return function
+
+
+def _load_application(code: CodeRef, shared: SharedModules) -> Callable[..., object]:
     if code.module is None:
         return load_fake(code.file, code.class_name)
     application = _import_in_sandbox(code.module, code.class_name, 0)
@@ -48,12 +67,12 @@ def fake_of(code: CodeRef) -> Callable[..., object]:
     return application
 
 
-def check_or_program_of(code: CodeRef, own_variables: Collection[Global] = ()) -> Callable[[Any], object]:
-    """Load a function that sees what the run's fakes have recorded."""
-    fakes.prepare_for(code, own_variables)
+def _load_with_fakes(code: CodeRef) -> tuple[ModuleType, Callable[[Any], object]]:
+    fakes.expose()
     if code.module is None:
         return load_with_fakes(code.file, code.class_name)
-    return _import_in_sandbox(code.module, code.class_name, 0)
+    function = _import_in_sandbox(code.module, code.class_name, 0)
+    return sys.modules[code.module.name], function
 
 
 def import_from(module: Module, name: str) -> Callable[..., object]:

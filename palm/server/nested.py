@@ -285,13 +285,13 @@ def store(server: object) -> Store:
     """Return a blocking handle on the server's own store."""
     return Store(
         _store_operations(server),
-        lambda steps: blocking_client(server, "store", "`await self.astore...`")._palm_run_steps_inline(steps),
+        lambda steps: blocking_client(server, "store", "`await self.astore...`")._run_steps_inline(steps),
     )
 
 
 def astore(server: object) -> AsyncStore:
     """Return an asyncio handle on the server's own store."""
-    return AsyncStore(_store_operations(server), async_client(server)._palm_run_steps)
+    return AsyncStore(_store_operations(server), async_client(server)._run_steps)
 
 
 def _store_operations(server: object) -> StoreOperations:

@@ -147,7 +147,7 @@ class ServerSpec:
     costs: Costs = FREE
     options: Mapping[str, int] = field(default_factory=dict)
     allow_files: tuple[str, ...] = ()
-    takes_shipped: bool | None = None
+    takes_shipped: bool = False
     durable: bool = False
     """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
     port: int | None = None
@@ -365,7 +365,6 @@ class Cluster:
                 traits=traits_of(server),
                 allow_files=spec.allow_files,
                 takes_shipped=spec.takes_shipped,
-                release="",
                 **spec.options,
             ),
             instrument=instrument,

@@ -121,12 +121,6 @@ def belongs_to_job(entry_job: str, job: str) -> bool:
     return entry_job == job or entry_job.partition("[")[0] == job
 
 
-is_of = belongs_to_job
-"""The old name of `belongs_to_job`, from release 0.2.0. This alias is kept because user-defined checks may import
-it.
-"""
-
-
 class Entry(NamedTuple):
     """One event in the history of a run.
 

@@ -2,13 +2,12 @@
 
 A task with `after=` or `key=` is inserted with `is_blocked = 1`, as a delayed task without a due time. A task that
 others wait for has `is_watched = 1` until `advance` has seen its outcome, and a task that `advance` has to look at
-again has `needs_check = 1`. These flags are stored, so it does not matter which process or release ends a task, or
+again has `needs_check = 1`. These flags are stored, so it does not matter which process ends a task, or
 whether that process crashes next.
 
 A task occupies one of its key's slots from when it is unblocked until it has finished and its function has returned.
 The key has as many slots as the lowest `limit` among the occupants and the task whose turn it is. To keep their order,
-tasks are unblocked only once every occupant has been claimed, and several at once only if they share a lane. Earlier
-releases unblock a task only if its key has no occupant.
+tasks are unblocked only once every occupant has been claimed, and several at once only if they share a lane.
 """
 
 from __future__ import annotations
@@ -151,7 +150,7 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
         f"finished_at IS NULL AND number IN (SELECT parent FROM {_EDGES} WHERE task IN ({_LOCKED})) "
         f"{tx.skip_changing})"
     )
-    # Release 0.4.0 takes every row of `palm_task_dependencies` for unmet, so another table keeps all parents.
+    # `palm_task_dependencies` has only the unmet dependencies, so another table keeps all parents.
     run(
         f"INSERT INTO palm_task_parents (task, parent) SELECT task, parent FROM {_EDGES} WHERE task IN ({_LOCKED}) "
         f"UNION SELECT task, parent FROM {_EDGES} WHERE parent IN ({_LOCKED}) ON CONFLICT DO NOTHING"

@@ -1,17 +1,17 @@
 """The SQL behind `when="failed"` and `when="ended"`: it decides whether a task runs, once its parents have ended.
 
-Such a task is *undecided* for as long as it has `run_when`, and a trigger keeps every release from unblocking it until
+Such a task is *undecided* for as long as it has `run_when`, and a trigger keeps it from being unblocked until
 then. Its parents are listed in `when_ids`, and later in `palm_task_parents`, which only keeps them readable. They are
-never in `after_ids` or `palm_task_dependencies`, through which `blocking` and earlier releases would fail the task.
+never in `after_ids` or `palm_task_dependencies`, through which `blocking` would fail the task.
 
 A parent has *ended* once it has finished and its function has returned, which is later after a cancellation or a
 timeout. An undecided task *awaits* one parent, the newest that has not ended, and marks it with `is_watched`. Whoever
-finishes that parent, or clears its `holder`, then calls `decide` again. Earlier releases do not, so dispatchers also go
+finishes that parent, or clears its `holder`, then calls `decide` again. In case that call is lost, dispatchers also go
 through all undecided tasks.
 
 `run_when` is cleared by the decision. So that a replay can still tell a clean-up from a compensation, a task with
 `when="ended"` has one more row in `palm_task_parents`, whose parent is its own row number negated. That matches no
-task, so every release ignores it. Releases up to 0.15.0 do not add the row.
+task, so other queries ignore it. If a decided task lacks the row, its `when` is unknown.
 """
 
 from __future__ import annotations
@@ -38,10 +38,7 @@ _PARENT_NUMBER = (
 
 _PARENTS = "FROM palm_task_parents AS edge WHERE edge.task = task.number"
 _PARENT_STATE = "(SELECT state FROM palm_tasks WHERE number = edge.parent)"
-_IS_ACTIVE = (
-    f"(SELECT state NOT IN {FINAL_STATES} OR COALESCE(holder, key_holder) IS NOT NULL FROM palm_tasks "
-    "WHERE number = edge.parent)"
-)
+_IS_ACTIVE = f"(SELECT state NOT IN {FINAL_STATES} OR holder IS NOT NULL FROM palm_tasks WHERE number = edge.parent)"
 _AWAITED = f"(SELECT parent {_PARENTS} AND {_IS_ACTIVE} ORDER BY parent DESC LIMIT 1)"
 _NEEDS_WATCH = f"(SELECT is_watched = 0 AND finished_at IS NULL FROM palm_tasks WHERE number = {_AWAITED})"
 """A parent that has finished needs no mark, because clearing a `holder` always leads to a check."""

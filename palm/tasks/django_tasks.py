@@ -37,10 +37,10 @@ NOT_DEPLOYED = "TaskNotDeployed"
 """The kind of the error with which a worker asks for another try, because it cannot import the task yet."""
 
 MAX_NAMED_TASKS = 500
-"""How many tasks that release 0.4.0 has stored get their names in one transaction."""
+"""How many ready tasks get their names in one transaction."""
 
 _OF_LANE = f"FROM palm_tasks WHERE {IS_IN_LANE}"
-_UNNAMED = f"FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? AND name = ''"
+_UNNAMED = f"FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? AND name = '' AND state = 'ready'"
 
 
 class DjangoProject(NamedTuple):
@@ -193,8 +193,7 @@ class DjangoTasks:
         numbers, and the time to look again.
         """
         choice = _Choice()
-        add_names = self._add_names(tx, "AND state = 'ready' ORDER BY number")
-        has_named, heads, _ = yield from together(add_names, self._heads(tx, lane), self._rates.load(tx))
+        has_named, heads, _ = yield from together(self._add_names(tx), self._heads(tx, lane), self._rates.load(tx))
         if has_named:
             choice.more_at = tx.now
             heads = yield from self._heads(tx, lane)
@@ -270,14 +269,9 @@ class DjangoTasks:
         values = tx.namespace, self._instance.name, lane.key
         return dict[str, int]((yield from tx.first_of_each(["name"], ["number"], IS_IN_LANE, *values)))
 
-    def name_stored_tasks(self, tx: TaskTransaction) -> Queries[None]:
-        """Give names to some of the tasks that release 0.4.0 has stored. The first round trip takes no lock."""
-        clauses = "ORDER BY state DESC, number DESC"
-        if (yield from query(f"SELECT number {_UNNAMED} {clauses} LIMIT 1", [tx.namespace, self._instance.name])):
-            yield from self._add_names(tx, clauses)
-
-    def _add_names(self, tx: TaskTransaction, clauses: str) -> Queries[bool]:
-        sql = f"SELECT number, LENGTH(payload) {_UNNAMED} {clauses} LIMIT {MAX_NAMED_TASKS} {tx.skip_locked}"
+    def _add_names(self, tx: TaskTransaction) -> Queries[bool]:
+        """Name the oldest ready tasks that lack a name, as a stage of a longer route does. Returns whether any did."""
+        sql = f"SELECT number, LENGTH(payload) {_UNNAMED} ORDER BY number LIMIT {MAX_NAMED_TASKS} {tx.skip_locked}"
         unnamed = yield from query(sql, [tx.namespace, self._instance.name])
         numbers = first_column(within_window(unnamed))
         route = f"{self._instance.name}.run"

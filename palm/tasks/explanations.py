@@ -98,7 +98,7 @@ def _why_held(table: TaskTable, info: TaskInfo) -> str:
         task = "a deleted task" if is_deleted(parent) else f"task {parent!r}"
         return f"it is waiting for the function of {task} in its after= to return on {instance}"
     if when is not None:
-        return "it is waiting for the tasks in its after= to end, and for a dispatcher that supports when="
+        return "it is waiting for the tasks in its after= to end"
     if info.is_blocked and (count or key is None):
         return f"it is waiting for {count:,} of the tasks in its after=, such as {first!r}"
     if holder is not None:
@@ -139,12 +139,11 @@ def holders(table: TaskTable, key: str | None = None) -> list[Holder]:
         "AND later.is_blocked = 1 AND later.finished_at IS NULL))"
     )
     of_key, keys = ("TRUE", []) if key is None else ("key = ?", [key])
-    instance = "COALESCE(holder, key_holder)"
     queries = []
     for where, values in (is_overdue, []), (is_in_demand, [len(SCHEDULE_KEY), SCHEDULE_KEY]):
         sql = (
-            f"SELECT id, server, queue, key, {instance}, started_at, attempts, state FROM palm_tasks "
-            f"WHERE namespace = ? AND {where} AND {of_key} AND started_at IS NOT NULL AND {instance} IN "
+            f"SELECT id, server, queue, key, holder, started_at, attempts, state FROM palm_tasks "
+            f"WHERE namespace = ? AND {where} AND {of_key} AND started_at IS NOT NULL AND holder IN "
             f"(SELECT id FROM palm_dispatchers WHERE exits_at IS NULL) ORDER BY started_at LIMIT {MAX_HOLDERS}"
         )
         queries.append((sql, [table.namespace, *values, *keys]))

@@ -60,5 +60,5 @@ def missing_input(
     if len(suspects) > 1:
         return MissingInput(f"the stages from {stage} on were sent together, and any of them may have failed")
     if position and not is_stored:
-        return MissingInput(f"a worker of PALM 0.12.0 or earlier has erased the input of {stage}")
+        return MissingInput(f"the input of {stage} is unknown, because its worker did not store it")
     return None

@@ -2,7 +2,7 @@
 
 A task absorbs an `enqueue` only if it is certain to start afterwards, so that its function sees whatever change the
 caller has made. A task with `expires=` or `after=` may never start, and is stored without a `unique_key`. Whether a
-task has been claimed is read from `started_at` and `attempts`, which every release writes.
+task has been claimed is read from `started_at` and `attempts`.
 
 A caller's own transaction commits later, and the task must not start until then. PostgreSQL's `palm_hold_task` takes a
 lock that makes claims skip the row, but that no update waits for. On SQLite, the write lock has the same effect.

@@ -1,7 +1,7 @@
 """The notifications that tell a server's dispatchers where to look for new work.
 
-A notice is a kind followed by its arguments, separated by spaces. A dispatcher that gets any other text, such as the
-empty notification of release 0.3.0, looks at all its queues. Notices only save time: dispatchers also poll.
+A notice is a kind followed by its arguments, separated by spaces. A dispatcher that gets any other text, such as an
+empty one, looks at all its queues. Notices only save time: dispatchers also poll.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ HANDLED = "handled"
 """`handled ID...`: a receipt, which says that no work is left of the notices with these ids. See `Inbox`."""
 
 BUSY, IDLE = "busy", "idle"
-"""`handled busy DISPATCHER`: this dispatcher is running tasks, or with `idle` no longer is. Release 0.9.0 takes it for
-a receipt with unknown ids, and so ignores it.
-"""
+"""`handled busy DISPATCHER`: this dispatcher is running tasks, or with `idle` no longer is."""
 
 RETURNED = "returned"
 """A dispatcher has given back tasks that it could not start, so the others must stop deferring their notices."""
@@ -48,7 +46,7 @@ def work_channel(namespace: str, server: str) -> str:
 
 
 def receipt_channel(namespace: str, server: str) -> str:
-    """Return the channel for receipts. On the `work_channel`, each would make releases up to 0.8.0 query."""
+    """Return the channel for receipts."""
     return f"receipts of {namespace} {server}"
 
 

@@ -34,7 +34,7 @@ class FailedTask(NamedTuple):
 
     @property
     def is_at_most_once(self) -> bool:
-        """Whether the error shows that the stage is at-most-once. Workers up to 0.15.0 stored that only for crashes."""
+        """Whether the error shows that the stage is at-most-once. It is False if that is unknown."""
         error = decode_error(self.error)
         return isinstance(error, FateUnknown) or (isinstance(error, HandlerFailed) and bool(error._is_at_most_once))
 
@@ -69,7 +69,7 @@ class FailedTask(NamedTuple):
         if error._is_at_most_once:
             return f"it is at_most_once, and may have succeeded despite its {error.kind}"
         if error._is_at_most_once is None and error.kind == "TimeoutError" and not error.definite:
-            return "it may have succeeded after its timeout, and its worker was too old to say if it is at_most_once"
+            return "it may have succeeded after its timeout, and it is unknown whether it is at_most_once"
         return ""
 
     def _why_input_is_missing(self) -> str:

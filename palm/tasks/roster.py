@@ -8,6 +8,7 @@ from functools import lru_cache
 from math import inf
 from typing import Callable, Collection, Mapping, NamedTuple
 
+from palm.core.release import RELEASE, is_too_old
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
 from palm.tasks.transaction import TaskTransaction
@@ -44,16 +45,18 @@ begin, or None for all.
 
 
 class Member(NamedTuple):
-    """A row of `palm_dispatchers`. `claimable` is None for a release up to 0.4.0."""
+    """A row of `palm_dispatchers`. `release` is "" if it is unknown. One that `is_too_old` has nothing `claimable`."""
 
     server: str
     seen_at: float
     exits_at: float | None
-    claimable: Claimable | None
+    claimable: Claimable
     failing: Collection[str]
+    release: str = ""
+    is_too_old: bool = False
 
     def can_claim(self, lane: Lane) -> bool:
-        return self.server == lane.target.server and can_claim(self.claimable or {}, lane)
+        return self.server == lane.target.server and can_claim(self.claimable, lane)
 
 
 def can_claim(claimable: Claimable, lane: Lane) -> bool:
@@ -61,10 +64,27 @@ def can_claim(claimable: Claimable, lane: Lane) -> bool:
     return not lane.is_split and (callers is None or lane.queue.server in callers)
 
 
+def _encode_failing(failing: Collection[str]) -> str:
+    """Return the column `failing`, which also has the release. A column of its own would need the right to alter the
+    table, and 0.16.0 only tests whether a function is in this list.
+    """
+    return json.dumps([*sorted(failing), {"release": RELEASE}])
+
+
 @lru_cache(maxsize=256)
-def _decode_functions(claimable: str | None, failing: str | None) -> tuple[Claimable | None, Collection[str]]:
-    """These columns rarely change, and are the same for most of a server's dispatchers."""
-    return json.loads(claimable or "null"), json.loads(failing or "[]")
+def _decode(
+    claimable: str | None, failing: str | None, *, has_machine: bool
+) -> tuple[Claimable, Collection[str], str, bool]:
+    """Return the last fields of a `Member`. They rarely change, and are the same for most of a server's dispatchers."""
+    functions, release = [], ""
+    for entry in json.loads(failing or "[]"):
+        if isinstance(entry, str):
+            functions.append(entry)
+        else:
+            release = entry.get("release", release)
+    if claimable is None or not has_machine or is_too_old(release):  # 0.16.0 always writes both columns
+        return {}, (), release, True
+    return json.loads(claimable), functions, release, False
 
 
 class Roster:
@@ -96,17 +116,17 @@ class Roster:
     def has_healthy_sibling(self, function: str) -> bool:
         """Whether another dispatcher of this server runs the function, and has not reported that it keeps failing."""
         siblings = (other for other in self.others.values() if other.server == self._server)
-        return any(function in (other.claimable or {}) and function not in other.failing for other in siblings)
+        return any(function in other.claimable and function not in other.failing for other in siblings)
 
     def read(self, tx: TaskTransaction) -> Queries[None]:
         rows = yield from query(
-            "SELECT id, server, seen_at, exits_at, claimable, failing FROM palm_dispatchers "
+            "SELECT id, server, seen_at, exits_at, claimable, failing, machine FROM palm_dispatchers "
             "WHERE namespace = ? AND id <> ? ORDER BY id",
             [tx.namespace, self._dispatcher],
         )
         self.others = {
-            id: Member(server, seen_at, exits_at, *_decode_functions(claimable, failing))
-            for id, server, seen_at, exits_at, claimable, failing in rows
+            id: Member(server, seen_at, exits_at, *_decode(claimable, failing, has_machine=machine is not None))
+            for id, server, seen_at, exits_at, claimable, failing, machine in rows
         }
 
     def beat(
@@ -123,7 +143,7 @@ class Roster:
         """
         # If the table is locked, wait here. An idle dispatcher would otherwise take the blocked ones for dead.
         tx.raw.defer("UPDATE palm_tasks SET crashes = 0 WHERE number = ?", [0])  # a parameter gets it prepared
-        values = [tx.now, *map(json.dumps, (claimable, sorted(failing), missing)), self._dispatcher]
+        values = [tx.now, json.dumps(claimable), _encode_failing(failing), json.dumps(missing), self._dispatcher]
         update = query(
             "UPDATE palm_dispatchers SET seen_at = ?, claimable = ?, failing = ?, missing = ? WHERE id = ? RETURNING 1",
             values,

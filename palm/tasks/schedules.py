@@ -41,9 +41,7 @@ CLOCK_TOLERANCE_S = 5.0
 """How far ahead a clock may have been without its schedules being corrected. It exceeds the heartbeat interval."""
 
 _NO_OVERLAP = " without overlap"
-"""The suffix of the column `server` for a schedule with `overlap=False`. It hides the schedule from the dispatchers of
-release 0.3.0, which would fire it regardless.
-"""
+"""The suffix of the column `server` for a schedule with `overlap=False`."""
 
 _OF_SERVER = "namespace = ? AND server IN (?, ?)"
 _IS_FIRED_HERE = f"{_OF_SERVER} AND (declaration = '' OR LENGTH(REPLACE(?, declaration, '')) < ?)"
@@ -54,7 +52,7 @@ _IS_BUSY = " UNION ALL ".join(
     for condition in (
         "key = ? AND finished_at IS NULL",
         "key = ? AND key_holder IS NOT NULL",
-        "id = ? AND finished_at IS NULL",  # release 0.4.0 gives a schedule's tasks no key
+        "id = ? AND finished_at IS NULL",  # the last task has no key if the schedule could overlap then
     )
 )
 

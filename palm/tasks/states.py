@@ -1,6 +1,6 @@
 """The states of a task: as stored in the journal, and as users see them.
 
-Release 0.3.0 fails on a stored state that it does not know, so a new feature must reuse one of these.
+The previous release fails on a stored state that it does not know, so a new feature must reuse one of these.
 """
 
 from __future__ import annotations

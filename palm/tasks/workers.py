@@ -26,14 +26,12 @@ def worker_names(table: TaskTable) -> dict[str, str]:
 
 
 def functions(table: TaskTable) -> dict[str, set[str]]:
-    """Return the functions of each server that has a dispatcher. A server is left out while one of its dispatchers
-    is of release 0.3.0, which does not list them.
-    """
-    rows = _heartbeats(table, "functions")
-    functions: dict[str, set[str]] = {server: set() for server, _ in rows}
-    for server, listed in rows:
-        functions[server].update(json.loads(listed or "[]"))
-    return {server: names for server, names in functions.items() if (server, None) not in rows}
+    """Return the functions of each server that has a dispatcher."""
+    functions: dict[str, set[str]] = {}
+    for server, listed in _heartbeats(table, "functions"):
+        for function in json.loads(listed or "[]"):
+            functions.setdefault(server, set()).add(function)
+    return functions
 
 
 def missing_functions(table: TaskTable, server: str) -> dict[str, str]:

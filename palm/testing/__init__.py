@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from palm.sim.linearizable import Operation, linearizable
 from palm.sim.rollout import Rollout
 from palm.testing.explorer.decorator import explore
-from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, befall, inject_faults
+from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, inject_faults
 from palm.testing.harness import Harness
 from palm.testing.reduction import check_reduction
 from palm.testing.reproduction.child_process import reproduce
@@ -38,7 +38,6 @@ __all__ = [
     "Simulation",
     "WeakTestWarning",
     "WebServer",
-    "befall",
     "check_reduction",
     "explore",
     "fault_scripts",

@@ -79,15 +79,15 @@ class ClientProcess(SimWorld):
 
         def reset_client() -> None:
             self.kills += 1
-            jobs = client._palm_core.jobs
-            client._palm_core.reset_after_fork()
+            jobs = client._core.jobs
+            client._core.reset_after_fork()
             for job in jobs:
                 job.error = self.killed_error()
 
         self.on_kill.insert(0, reset_client)
-        client._palm_core.call = partial(_note_store_write, client._palm_core.call)
-        if client._palm_core.middleware:
-            client._palm_core.middleware += (_record_headers,)
+        client._core.call = partial(_note_store_write, client._core.call)
+        if client._core.middleware:
+            client._core.middleware += (_record_headers,)
         return self
 
     def killed_error(self) -> ClientKilled:
@@ -259,8 +259,8 @@ class RecordedClient(Client):
     process: ClientProcess
 
     @cached_property
-    def _palm_tasks(self) -> TaskOperations:
-        return _TaskOperations(self._palm_core, is_async=False)
+    def _tasks(self) -> TaskOperations:
+        return _TaskOperations(self._core, is_async=False)
 
     def job(self, payloads: Iterable[Any], route: Any, **options: Any) -> Job:
         job = super().job(payloads, route, **options)
@@ -286,8 +286,8 @@ class RecordedAsyncClient(AsyncClient):
     process: ClientProcess
 
     @cached_property
-    def _palm_tasks(self) -> TaskOperations:
-        return _LoggedTaskOperations(self._palm_core, is_async=True)
+    def _tasks(self) -> TaskOperations:
+        return _LoggedTaskOperations(self._core, is_async=True)
 
     def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: Any, **options: Any) -> AsyncJob[Any]:
         job = super().job(payloads, route, **options)
@@ -307,5 +307,5 @@ class RecordedAsyncClient(AsyncClient):
             with suppress(ClientKilled):
                 return await super().run(name, next(sources), route, **options)
 
-    async def _palm_run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        return await self.process.unless_killed(partial(super()._palm_run_steps, steps))
+    async def _run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
+        return await self.process.unless_killed(partial(super()._run_steps, steps))

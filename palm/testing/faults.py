@@ -39,7 +39,7 @@ class Crash:
     back_after: float
     after_message: int | None = None
 
-    def befall(self, sim: Simulation) -> None:
+    def inject(self, sim: Simulation) -> None:
         """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
@@ -67,7 +67,7 @@ class Freeze:
     lasts: float
     after_message: int | None = None
 
-    def befall(self, sim: Simulation) -> None:
+    def inject(self, sim: Simulation) -> None:
         """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
         _schedule(sim, self, self.who, lambda: sim.freeze(self.who, self.lasts))
 
@@ -89,7 +89,7 @@ class Cut:
     lasts: float
     after_message: int | None = None
 
-    def befall(self, sim: Simulation) -> None:
+    def inject(self, sim: Simulation) -> None:
         """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
@@ -115,7 +115,7 @@ class RegistryDown:
     lasts: float
     after_message: int | None = None
 
-    def befall(self, sim: Simulation) -> None:
+    def inject(self, sim: Simulation) -> None:
         """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
@@ -172,14 +172,4 @@ def inject_faults(sim: Simulation, script: Iterable[Fault]) -> None:
         script: The faults, for example a list that `fault_scripts()` generated.
     """
     for fault in script:
-        fault.befall(sim)
-
-
-def befall(sim: Simulation, script: Iterable[Fault]) -> None:
-    """An older name for `inject_faults`.
-
-    Args:
-        sim: The simulation.
-        script: The faults.
-    """
-    inject_faults(sim, script)
+        fault.inject(sim)

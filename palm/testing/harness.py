@@ -163,17 +163,6 @@ class Harness:
         """
         return [effect.control for effect in self.of(SendControl) if effect.peer == peer]
 
-    def told(self, peer: Peer) -> list[Control]:
-        """An older name for `controls_sent_to`.
-
-        Args:
-            peer: The recipient.
-
-        Returns:
-            The control messages, in order.
-        """
-        return self.controls_sent_to(peer)
-
     def invoked(self) -> list[int]:
         """List the messages for which the state machine requested a call of user code.
 

@@ -36,7 +36,7 @@ def is_near_real_client(error: BaseException) -> bool:
 
 def _is_part_of_real_client(value: Any) -> bool:
     if issubclass(type(value), ClientConnection):
-        value = vars(value).get("_palm_core")  # its constructor may have raised
+        value = vars(value).get("_core")  # its constructor may have raised
     if type(value) is ClientCore:
         value = getattr(value, "world", None)
     return type(value).__module__ in _REAL_MODULES

@@ -31,7 +31,7 @@ def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, 
         lines.append(write_page(explanation, item, name, error, command))
     if recording.timeline.has_model:  # a scenario would make the calls one after another, and so show a correct run
         return lines
-    plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.testing.plugin"]
+    plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.pytest_plugin"]
     first_line = error.partition("\n")[0]
     about = f"The steps of {item.nodeid} before it failed: {first_line:.200}"
     try:

@@ -12,10 +12,13 @@ from pathlib import Path
 
 TIMEOUT_S = 600
 TESTS_FAILED = 1
+_STORED_PLUGIN_NAMES = {"palm.testing.plugin": "palm.pytest_plugin"}
+"""The name by which a scenario that was saved by 0.16.0 or earlier loads PALM's plugin, and the plugin's module."""
 
 
 def rerun_test(root: Path, arguments: Sequence[str]) -> str | None:
     """Run pytest in the directory `root`, and return a description of the failure, or None if the test passes."""
+    arguments = [_STORED_PLUGIN_NAMES.get(argument, argument) for argument in arguments]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "--color=no", *arguments]
     process = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     if process.returncode == 0:

@@ -27,13 +27,7 @@ MAX_LOST_INSTANCES = 2
 
 
 def payloads(
-    *,
-    min_size: int | None = None,
-    max_size: int | None = None,
-    max_bytes: int | None = None,
-    least: int = 1,
-    most: int = 20,
-    most_bytes: int = 16,
+    *, min_size: int | None = None, max_size: int | None = None, max_bytes: int | None = None
 ) -> st.SearchStrategy[list[bytes]]:
     """Return a Hypothesis strategy for the payloads of a job, which may include duplicates and empty payloads.
 
@@ -41,22 +35,14 @@ def payloads(
         min_size: The minimum number of payloads, 1 by default.
         max_size: The maximum number of payloads, 20 by default.
         max_bytes: The maximum size of a payload, 16 bytes by default.
-        least: The older name of `min_size`.
-        most: The older name of `max_size`.
-        most_bytes: The older name of `max_bytes`.
 
     Returns:
         A strategy for lists of bytes.
     """
-    payload = st.binary(max_size=_new_or_old(max_bytes, most_bytes))
-    return st.lists(payload, min_size=_new_or_old(min_size, least), max_size=_new_or_old(max_size, most))
-
-
-def _new_or_old(new: int | None, old: int) -> int:
-    """Return the value of an argument that can be passed under either a new name or an old name. If both were passed,
-    the value under the new name is used.
-    """
-    return old if new is None else new
+    payload = st.binary(max_size=16 if max_bytes is None else max_bytes)
+    return st.lists(
+        payload, min_size=1 if min_size is None else min_size, max_size=20 if max_size is None else max_size
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,26 +64,25 @@ class Topology:
         return [f"{name}[{index}]" for index in range(self.instances)]
 
 
-def topologies(*, max_instances: int | None = None, most_instances: int = 3) -> st.SearchStrategy[Topology]:
+def topologies(*, max_instances: int | None = None) -> st.SearchStrategy[Topology]:
     """Return a Hypothesis strategy that varies a server's number of instances, processing time and network latency.
 
     Args:
         max_instances: The maximum number of instances, 3 by default.
-        most_instances: The older name of `max_instances`.
 
     Returns:
         A strategy for objects whose `simulate(server, name=..., seed=...)` creates the cluster.
     """
     return st.builds(
         Topology,
-        instances=st.integers(1, _new_or_old(max_instances, most_instances)),
+        instances=st.integers(1, 3 if max_instances is None else max_instances),
         service_s=st.sampled_from([0.0, 0.01, 0.5]),
         delay_s=st.sampled_from([0.0001, 0.01, 0.2]),
     )
 
 
 def fault_scripts(
-    instances: Sequence[str], *, max_faults: int | None = None, within_s: int = 20, registry: bool = True, most: int = 5
+    instances: Sequence[str], *, max_faults: int | None = None, within_s: int = 20, registry: bool = True
 ) -> st.SearchStrategy[tuple[Fault, ...]]:
     """Generate lists of faults for `inject_faults`, timed to occur while messages are being handled.
 
@@ -114,7 +99,6 @@ def fault_scripts(
         max_faults: The maximum number of faults, 5 by default.
         within_s: The longest delay, in seconds, between the handling of a message and the fault that it triggers.
         registry: Whether to include outages of the registry (etcd) and network partitions that isolate it.
-        most: The older name of `max_faults`.
 
     Returns:
         A strategy for tuples of faults.
@@ -132,7 +116,8 @@ def fault_scripts(
     ]
     if registry:
         kinds.append(st.builds(RegistryDown, **timing, lasts=durations))
-    return st.lists(st.one_of(kinds), max_size=_new_or_old(max_faults, most)).filter(_is_survivable).map(_by_start_time)
+    scripts = st.lists(st.one_of(kinds), max_size=5 if max_faults is None else max_faults)
+    return scripts.filter(_is_survivable).map(_by_start_time)
 
 
 _MESSAGE_NUMBERS = st.sampled_from([1, 1, 1, 2, 2, 2, 3, 3, 4, 5, 6, 8, 10, 20, 50, 200])

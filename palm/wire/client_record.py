@@ -33,9 +33,7 @@ the output of `palm why --json` may compare against it.
 
 
 class JobRecord(NamedTuple):
-    """The progress of one job, as reported by its client. Records written by release 0.2.0 lack `total` and all the
-    fields after it.
-    """
+    """The progress of one job, as reported by its client."""
 
     number: int
     route: str

@@ -26,7 +26,7 @@ Ranks = list[int] | range
 _COLUMNS_TAG = Fold(columns=[b""]).SerializeToString()[:1]
 
 _UNMATCHED_FIELD = Fold(first=[0]).SerializeToString()
-"""Makes older releases reject the table. They would otherwise skip its columns, and see an empty table."""
+"""Makes the table invalid when it is parsed as an ordinary one, which would skip its columns and find it empty."""
 
 _Rank = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _FIRST_PAIR = msgspec.msgpack.Decoder(tuple[tuple[Any, Any], Raw, Raw, Raw])

@@ -14,6 +14,7 @@ from palm.core.message import Failure
 from palm.core.reduction.folding import MAX_KEYS, PartialResult
 from palm.core.reduction.keys import encoding_and_identity
 from palm.core.reduction.tables import PARTITIONS, FinishedKeys, Table, TableCodec
+from palm.core.release import old_peer_refusal
 from palm.errors import BadFrame
 from palm.wire.columns import Columns, decode_columns, has_columns
 from palm.wire.failure import encode_failure
@@ -24,8 +25,8 @@ from palm.wire.parsing import parse
 FINISH = Fold(finish=True).SerializeToString()
 """Precedes a table whose keys are to be finished, and the table of their results."""
 
-TAKES_ROWS = Fold(takes_rows=True).SerializeToString()
-"""Follows `FINISH` in the requests of a client after 0.10.0."""
+FINISH_REQUEST = FINISH + Fold(takes_rows=True).SerializeToString()
+"""The whole prefix of such a request. Workers of 0.16.0 read the second flag, and only older clients omit it."""
 
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
 _INDEX_TAG = _INDEX.rstrip(b"\0")
@@ -77,13 +78,14 @@ def encode_partial(partial: PartialResult) -> bytes:
     return encode_table(Table(keys, values, partial.firsts, failed, identities))
 
 
-def _encode_identities(identities: list[str] | None) -> list[KeyIdentities]:
+def _encode_identities(identities: list[str]) -> list[KeyIdentities]:
     return [KeyIdentities(count=len(identities), identity=identities if any(identities) else ())] if identities else []
 
 
 def decode_tables(raw: bytes) -> Table:
     """Decode one or more concatenated partial results, with the entries of failed keys last. Raises `BadFrame` if the
-    data is malformed. Malformed columns become a failed entry instead, because `check_table` lets them pass.
+    data is malformed, or lacks the keys' identities. Malformed columns become a failed entry instead, because
+    `check_table` lets them pass.
     """
     if has_columns(raw):
         try:
@@ -111,11 +113,12 @@ def join_tables(tables: list[bytes]) -> bytes:
     return b"".join(tables)
 
 
-def _decode_identities(fold: Fold) -> list[str] | None:
+def _decode_identities(fold: Fold) -> list[str]:
     """Return the identities of all keys, with those of failed keys last."""
     tables = [*fold.identities, *fold.failed_identities]
     if sum(table.count for table in tables) != len(fold.key) + len(fold.failed_key):
-        return None
+        # Merging by the keys' bytes would join keys that differ, and keep equal ones apart.
+        raise BadFrame(old_peer_refusal("a client or instance that has handled a partial result"))
     return list(chain.from_iterable(table.identity[:] or repeat("", table.count) for table in tables))
 
 
@@ -162,14 +165,15 @@ TABLE_CODEC = TableCodec(
     ENDS_IN_MAP_REDUCE,
     FINISHES,
     FINISH,
-    TAKES_ROWS,
+    FINISH_REQUEST,
     count_unfinished,
 )
 
 
 def check_table(raw: bytes) -> None:
     """Raise `BadFrame` if `raw` is not a valid encoded partial result, or if it has too many keys. Columns are not
-    checked, because that takes as long as decoding them.
+    checked, because that takes as long as decoding them. Missing identities pass too, so that they fail the job
+    with a reason, and the frame is not just dropped.
     """
     parts = _parts_of(raw)
     if len(parts) > 1 and len(_INDEX) + sum(map(len, parts)) != len(raw):

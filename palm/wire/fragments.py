@@ -26,21 +26,10 @@ even on a slow network. A smaller amount would make every connection look fast.
 """
 FAST_NS: Final = 1_000_000_000
 
-_REASSEMBLY_SUFFIX: Final = "-j"
-
 
 def with_reassembly_flag(peer_id: str) -> Peer:
-    """Add a suffix to a peer ID to show that the peer can reassemble payloads from fragments.
-
-    The capability is encoded in the peer ID because the ID already appears in every handshake and registry record.
-    Older releases also accept an ID that has the suffix.
-    """
-    return Peer(peer_id + _REASSEMBLY_SUFFIX)
-
-
-def can_reassemble(peer: Peer) -> bool:
-    """Whether `peer` can reassemble fragments. Older releases accept only whole payloads."""
-    return peer.endswith(_REASSEMBLY_SUFFIX)
+    """Add the suffix without which 0.16.0 sends a peer only whole payloads."""
+    return Peer(peer_id + "-j")
 
 
 @dataclass(eq=False, slots=True)

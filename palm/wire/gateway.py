@@ -214,7 +214,6 @@ def error_name(kind: type[PalmError]) -> str:
     """Return the name under which an exception class is reported to gateway clients.
 
     Subclasses of the timeout errors, such as the errors for overload, are reported under the name of their base class.
-    Clients of earlier releases know only the names of the base classes.
     """
     return next((base for base in (DeadlineExpired, WaitTimeout) if issubclass(kind, base)), kind).__name__
 

@@ -45,9 +45,7 @@ class StatusQuery(Struct, tag="query"):
     max_age_ms: int
     log_lines: int = 0
     wants_usage: bool = True
-    """Whether to measure CPU time and memory, for which an instance lists all processes of its machine. Releases up to
-    0.13.0 ignore this, and always measure them.
-    """
+    """Whether to measure CPU time and memory, for which an instance lists all processes of its machine."""
 
 
 class FunctionDetails(Struct, omit_defaults=True):
@@ -66,7 +64,7 @@ class FunctionDetails(Struct, omit_defaults=True):
     """
     failed_runs: dict[str, int] = {}
     """How many runs have failed with each kind of error, including those that were retried. It is empty without that
-    permission, and in releases up to 0.15.0.
+    permission.
     """
 
 
@@ -119,7 +117,7 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     task_problem: str = ""
     """The reason why the instance cannot claim background tasks, if any. It still answers calls."""
     unavailable: list[str] | None = None
-    """The functions that take no messages while the instance is `unhealthy`. Releases up to 0.4.0 do not list them."""
+    """The functions that take no messages while the instance is `unhealthy`."""
     registration_problem: str = ""
     """The reason why the instance cannot register, if any."""
     held_by_rate: list[str] = []

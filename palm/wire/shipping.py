@@ -86,7 +86,7 @@ class FileCall(Struct, tag="file call"):
 class FileResult(Struct, omit_defaults=True):
     """The result of an operation. After `Stat`, `size` is None if the file does not exist. A `Group` has `results`.
 
-    `read_ns` is the time that the client took to read a local input file. Clients of 0.15.0 do not report it.
+    `read_ns` is the time that the client took to read a local input file.
     """
 
     data: bytes = b""

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any
-
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from palm.errors import PayloadTooLarge
 
@@ -40,10 +37,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     file: str | None = None
     line: int | None = None
     source: str | None = None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # Releases up to 0.6.0 cannot load a record that names `source`.
-        return partial(Record, **{name: value for name, value in asdict(self).items() if value is not None}), ()
 
 
 NO_RECORD = Record()

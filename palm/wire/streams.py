@@ -41,7 +41,7 @@ NO_TIMER = 2**63 - 1
 """The due time of a key that has no timer."""
 
 NEEDS_NAMED_JOB = "keeps its state in a journal, so it needs a named job: use client.run(name, source, route)"
-"""The error with which every release answers a payload that is not a request it knows."""
+"""The error for a payload that is not a request which the server knows. Clients recognize it by this text."""
 
 
 class KeyState(msgspec.Struct, array_like=True, gc=False):
@@ -93,7 +93,7 @@ class StreamRequest(msgspec.Struct, gc=False):
     on a keyed server, and one state per open window on a windowed server, for which `slot_counts` gives their number.
     A state that does not exist yet is sent as None.
 
-    A `TimedServer` gets "advance" instead, because releases up to 0.6.0 refuse an operation that they do not know.
+    A `TimedServer` gets "advance" instead, which an instance that is still a `KeyedServer` refuses.
     """
 
     operation: Literal["describe", "classify", "apply", "advance"]
@@ -107,29 +107,32 @@ class StreamRequest(msgspec.Struct, gc=False):
     `sequences`, so that consecutive lines of a file have the same record.
     """
     sequences: Sequence[int] = []
-    accepts_bare_results: bool = False
-    """Whether the reply may have an event's only result without a tuple, which release 0.3.0 cannot decode."""
     failed_try: FailedTry | None = None
     """The `failed_try` of the previous reply, if the request has only that event."""
-    accepts_pieces: bool = False
-    """Whether a reply over the server's size limit may be split into several results, which the client joins."""
     id_prefix: str = ""
-    """If `ids` is empty, each event's id is this text followed by its entry in `sequences`. A server of release 0.4.0
-    or earlier handles none of the events of such a request.
-    """
+    """If `ids` is empty, each event's id is this text followed by its entry in `sequences`."""
     budget_ns: int | None = None
     """The time after which the server should leave the remaining events for the next request, if that is sooner than
-    its own limit. Releases up to 0.5.0 ignore it.
+    its own limit.
     """
-    accepts_timers: bool = False
-    """Whether the client can run a `TimedServer`, which refuses to describe itself to any other."""
     advance: Advance | None = None
+    accepts_bare_results: bool = False
+    accepts_pieces: bool = False
+    accepts_timers: bool = False
+    """`encode_request` always sets these three flags, because servers of 0.16.0 read them."""
+
+    @property
+    def is_from_old_client(self) -> bool:
+        """Whether the request lacks a flag that a client of 0.16.0 always sends with this operation."""
+        if self.operation == "describe":
+            return not self.accepts_timers
+        return not self.accepts_pieces or self.operation != "advance" and not self.accepts_bare_results
 
     def id_of(self, index: int) -> str:
         return self.ids[index] if self.ids else f"{self.id_prefix}{self.sequences[index]}"
 
     def record_of(self, index: int) -> Record:
-        if not self.records:  # a client of release 0.3.0
+        if not self.records:  # a timer has no record
             return NO_RECORD
         return lines_later(self.records[index % len(self.records)], self.sequences[index])
 
@@ -153,9 +156,14 @@ class Description(msgspec.Struct):
     timers: tuple[int, float | None, bool] | None = None
     """For a `TimedServer`, `late` in microseconds, `idle`, and whether it has a `time` method."""
     has_rate: bool | None = None
-    """Whether the function has a rate limit. Releases up to 0.7.0 do not say."""
+    """Whether the function has a rate limit. See also `is_from_old_server`."""
     has_on_due: bool = False
-    """Whether its timers can give results. A server of release 0.7.0 does not say."""
+    """Whether its timers can give results."""
+
+    @property
+    def is_from_old_server(self) -> bool:
+        """Whether the description lacks a field that a server of 0.16.0 always sends."""
+        return self.has_rate is None
 
 
 class Reply(msgspec.Struct, gc=False):
@@ -166,6 +174,8 @@ class Reply(msgspec.Struct, gc=False):
     event's timestamp. In the answer to "apply", `results` holds the results that each event produced. `next_raises` is
     true if the user's function raised an exception for the first event that the answer does not cover. The client then
     resends that event on its own with `failed_try`, so that the event fails or is retried like any other message.
+
+    A reply over the server's size limit is split into several results, which the client joins.
     """
 
     answered: int = 0
@@ -174,10 +184,9 @@ class Reply(msgspec.Struct, gc=False):
     results: list[bytes | tuple[bytes, ...]] = []
     states: list[bytes | None] = []
     took_ns: int | None = None
-    """How long the server spent on the events, or None if it runs release 0.4.0 or earlier."""
+    """How long the server spent on the events. See also `is_from_old_server`."""
     next_raises: bool = False
     failed_try: FailedTry | None = None
-    """None if the server runs release 0.4.0 or earlier, which calls the function again."""
     key_states: list[KeyState] = []
     """This field and the following ones answer "advance"."""
     outputs: list[Output] = []
@@ -187,6 +196,11 @@ class Reply(msgspec.Struct, gc=False):
     size_bytes: int = 0
     last_timer_us: int = -(2**63)
 
+    @property
+    def is_from_old_server(self) -> bool:
+        """Whether the reply lacks a field that a server of 0.16.0 always sends."""
+        return self.took_ns is None
+
 
 encode = msgspec.msgpack.encode
 decode_reply = msgspec.msgpack.Decoder(Reply).decode
@@ -195,7 +209,8 @@ _REQUEST = msgspec.msgpack.Decoder(StreamRequest)
 
 
 def encode_request(request: StreamRequest) -> bytes:
-    return REQUEST_PREFIX + encode(request)
+    with_flags = msgspec.structs.replace(request, accepts_bare_results=True, accepts_pieces=True, accepts_timers=True)
+    return REQUEST_PREFIX + encode(with_flags)
 
 
 def decode_request(payload: bytes) -> StreamRequest | None:

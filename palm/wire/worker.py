@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 from palm import errors
 from palm.core.delivery.parts import MAX_PARTS, path_of, sequences_of
 from palm.core.message import Batch, Header, Joined, PartFailed, Peer
+from palm.core.release import old_peer_refusal
 from palm.errors import BadFrame, PalmError
 from palm.wire import gateway_pb2
 from palm.wire import worker_pb2 as pb
@@ -45,9 +46,8 @@ from palm.wire.worker_messages import (
 
 VERSION = 1
 REVISION = 2
-"""The revision number of the worker protocol. A worker process uses this number to determine which optional protocol
-features it may use.
-"""
+"""The revision of the worker protocol. A worker process refuses to start with an instance whose revision is too low."""
+_JAVA_ERROR_PREFIX = "io.palm.PalmException$"
 PREFIX_BYTES = 4
 """The size in bytes of a frame's length prefix."""
 
@@ -342,9 +342,13 @@ def _decode_outcome(kind: int, payload: bytes) -> Outcome:
     delay_s = None
     if failure.HasField("retry_delay_us"):
         delay_s = min(failure.retry_delay_us / 1e6, errors.MAX_RETRY_DELAY_S)
+    text = failure.text
+    if failure.kind.startswith(_JAVA_ERROR_PREFIX) and not failure.error:  # the first sign of that library's age
+        text = old_peer_refusal("the server's Java library")
+        nested = NestedError(failure.kind.removeprefix(_JAVA_ERROR_PREFIX), definite=False)
     return Threw(
         failure.kind,
-        failure.text,
+        text,
         failure.traceback,
         failure.may_retry,
         nested,
@@ -362,13 +366,10 @@ def _decode_nested_error(failure: pb.Failure) -> NestedError | None:
         return NestedError(error.name, error.definite, error.cause, error.retry_after_us / 1e6, failure.wraps_error)
     if failure.status:  # the user's class may have the name of a PALM error
         return None
-    # The libraries of release 0.4.0 and earlier report only the exception's type.
-    name = failure.kind.removeprefix("io.palm.PalmException$")
-    if name != failure.kind:
-        return NestedError(name, definite=False)
-    known = getattr(errors, name, None)
-    if isinstance(known, type) and issubclass(known, PalmError):  # in JavaScript, the user's class may have this name
-        return NestedError(name, known.definite, is_wrapped=True)
+    # A program may report only the exception's type. It must not seem certain that a nested call had no effect.
+    known = getattr(errors, failure.kind, None)
+    if isinstance(known, type) and issubclass(known, PalmError):  # the user's class may have this name
+        return NestedError(failure.kind, known.definite, is_wrapped=True)
     return None
 
 

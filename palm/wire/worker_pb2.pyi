@@ -407,15 +407,13 @@ class Logged(_message.Message):
     def __init__(self, level: _Optional[int] = ..., text: _Optional[str] = ..., client: _Optional[str] = ..., job: _Optional[int] = ..., sequence: _Optional[int] = ..., trace: _Optional[bytes] = ..., mark: _Optional[str] = ...) -> None: ...
 
 class Ask(_message.Message):
-    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after", "message", "expected", "ttl_ms", "session_ttl_ms", "header", "affinity")
+    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "after", "message", "expected", "ttl_ms", "session_ttl_ms", "header", "affinity")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OP_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_US_FIELD_NUMBER: _ClassVar[int]
-    LEFT_US_FIELD_NUMBER: _ClassVar[int]
-    TRACE_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_FIELD_NUMBER: _ClassVar[int]
@@ -429,8 +427,6 @@ class Ask(_message.Message):
     value: bytes
     session: str
     timeout_us: int
-    left_us: int
-    trace: bytes
     after: Version
     message: MessageRef
     expected: bytes
@@ -438,7 +434,7 @@ class Ask(_message.Message):
     session_ttl_ms: int
     header: _containers.RepeatedScalarFieldContainer[str]
     affinity: str
-    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., affinity: _Optional[str] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., affinity: _Optional[str] = ...) -> None: ...
 
 class Version(_message.Message):
     __slots__ = ("epoch", "number")

@@ -68,7 +68,7 @@ def main(client):
     assert tuple(run.ledger) == (COUNT, len(valid), COUNT - len(valid), 0, 0, 0), run.ledger
     assert [outcome.payload for outcome in run.outcomes()] == list(range(COUNT))
     assert [line for outcome in run.outcomes() for line in outcome.results] == expected
-    with client._palm_core.journal.transaction(read_only=True) as tx:
+    with client._core.journal.transaction(read_only=True) as tx:
         for table in ("lines", "topic"):
             assert sorted(line for (line,) in tx.execute(f"SELECT line FROM {table}")) == sorted(expected), table
 

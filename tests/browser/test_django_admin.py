@@ -106,7 +106,7 @@ def test_operator_finds_reads_replays_and_cancels_tasks(tab: Page, shop: str, tm
         expect(tab.locator("#task")).to_contain_text(f"{EVIL}.invalid")
         expect(tab.locator("#tries tbody tr")).to_have_count(3)
 
-        client._palm_tasks.table.pause()
+        client._tasks.table.pause()
         tab.get_by_role("button", name="Replay").click()
         expect(tab.locator(".messagelist")).to_have_text("Replayed 1 task.")
         expect(tab.locator("#task")).to_contain_text("waiting: the tasks of all servers are paused")

@@ -20,7 +20,7 @@ import pytest
 from playwright.sync_api import Browser, Dialog, Page, Route, expect
 
 from palm import Client, Files
-from palm.core.message import FunctionCounts, Instance, Peer, Pong
+from palm.core.message import FunctionCounts, Peer, Pong
 from palm.errors import HandlerFailed, JobCancelled
 from palm.gateway.history import Minute
 from palm.gateway.journal_watch import JournalView
@@ -32,6 +32,7 @@ from palm.runtime.client.survey import InstanceStatus
 from palm.tasks.counts import Backlog
 from palm.wire.client_record import ClientRecord, JobRecord
 from tests.browser.conftest import listening
+from tests.core.nodes import published
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx, plain_server
 from tests.support import behind_stream
@@ -241,7 +242,7 @@ def test_counts_of_a_silent_journal_are_greyed_out(opened: Open, served: Served)
 def statuses(count: int) -> Iterator[InstanceStatus]:
     for number in range(count):
         peer, server = Peer(f"{number:020x}"), f"server{number // 200}"
-        instance = Instance(server=server, peer=peer, address="", functions=(), host="host" * 20, term=1)
+        instance = published(server=server, peer=peer, address="", functions=(), host="host" * 20, term=1)
         pong = Pong(1, in_flight=number % 3, busy_us=2_000_000 * (number == 7), busy_in="render")
         yield InstanceStatus(instance, pong, functions=(FunctionCounts("f" * 128, 9, 1, 1, 9, 9, (0, 9)),))
 

@@ -22,7 +22,7 @@ def test_names_are_counted_listed_paused_and_exported(tmp_path, capsys) -> None:
     with closing(Client(journal=tmp_path / "shop.db")) as client:
         client.enqueue_many("django.run", [{"task": "shop.tasks.charge"}, {"task": "shop.tasks.clean"}])
         client.every("@daily", "django.run", {"task": "shop.tasks.report"}, name="nightly")
-        by_name = counts.backlogs_by_name(client._palm_tasks.table)
+        by_name = counts.backlogs_by_name(client._tasks.table)
     assert "shop.tasks.clean" in tasks("count") and "shop.tasks.report" in tasks("schedules")
     assert json.loads(tasks("count", "--json").splitlines()[0])[0]["names"]["shop.tasks.charge"]["waiting"] == 1
     listed = tasks("ls", "--function", "shop.tasks.charge")

@@ -235,11 +235,6 @@ def test_other_modes_are_refused(option, tmp_path, explore):
     assert code == 3 and "--explore cannot be combined" in output and option in output
 
 
-def test_e_still_abbreviates_etcd(tmp_path, capsys):
-    assert main(["simulate", str(write(tmp_path, SAFE)), "--e", "containers"]) == 3
-    assert "--etcd needs --world real" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize(
     "name", [None, "Enqueue after the commit", "New idempotency key in each try", "Payout booked twice"]
 )

@@ -15,8 +15,9 @@ from rich.console import Console
 from palm import Client
 from palm.cli.main import main
 from palm.cli.ps import PIPE_WIDTH, format_age, leader_notes, table
-from palm.core.message import Instance, Peer, Pong
+from palm.core.message import Peer, Pong
 from palm.runtime.client.survey import InstanceStatus
+from tests.core.nodes import published
 from tests.support.cluster import Cluster, cluster, palm, wait_until
 from tests.support.etcd import free_ports
 
@@ -159,7 +160,7 @@ def test_ps_explains_why_a_server_has_no_leader() -> None:
     """
 
     def entry(server: str, term: int, state: str, kind: str = "ButterflyServer") -> InstanceStatus:
-        instance = Instance(
+        instance = published(
             server=server, peer=Peer(f"i{term}"), address="", functions=(), kind=kind, host="h", term=term
         )
         pong = Pong(1, in_flight=state == "working", draining=state == "draining")

@@ -8,11 +8,12 @@ import re
 import signal
 
 from palm.cli.top import MAX_JOBS, MAX_PROBLEMS, screen
-from palm.core.message import Instance, Peer
+from palm.core.message import Peer
 from palm.process.palm_command import command, environment
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import InstanceStatus
 from palm.wire.client_record import JobRecord
+from tests.core.nodes import published
 from tests.support import forked
 from tests.support.cluster import Cluster
 
@@ -52,7 +53,7 @@ def test_top_prints_once_to_a_pipe(letters: Cluster) -> None:
 
 def test_many_problems_and_jobs_leave_room_for_functions() -> None:
     silent = [
-        InstanceStatus(Instance(server="s", peer=Peer(str(number)), address="", functions=("f",)))
+        InstanceStatus(published(server="s", peer=Peer(str(number)), address="", functions=("f",)))
         for number in range(1000)
     ]
     job = RunningJob(Peer("x"), "nightly", "db7", JobRecord(1, "s.f", 7, "no live instance of s", 90, 3, 4, True))

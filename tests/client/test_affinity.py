@@ -389,6 +389,6 @@ def test_overrides_with_the_released_signatures_still_work(sim):
             return [await self.acall("models.who", 0, returns=str), await self.aremote(Models.who)(0)]
 
     sim.serve(OldFront, name="front")
-    with Logged(world=sim.client()._palm_core.world) as client:
+    with Logged(world=sim.client()._core.world) as client:
         found = {client.remote(Models.who)(0), *client.remote(Models.whos)(0)}
         assert len(found | set(client.call("front.both", b"", returns=list[str]))) > 1

@@ -166,7 +166,7 @@ def test_closing_the_client_fails_a_pending_call(letters: Cluster) -> None:
 
     caller = threading.Thread(target=call)
     caller.start()
-    while not any(job.in_flight or not job.ready for job in list(client._palm_core.engine.node.jobs.values())):
+    while not any(job.in_flight or not job.ready for job in list(client._core.engine.node.jobs.values())):
         time.sleep(0.001)
     client.close()
     caller.join(CALL_S)

@@ -153,7 +153,7 @@ def test_abandoned_jobs_leak_nothing(client: Client) -> None:
             break
     wait_until(lambda: threading.active_count() <= before, 60, lambda: str(threading.enumerate()))
     # The client's own thread ends a job, so that may happen after the job's thread has exited.
-    wait_until(lambda: not client._palm_core.jobs, 60, lambda: repr(client))
+    wait_until(lambda: not client._core.jobs, 60, lambda: repr(client))
 
 
 @in_loop
@@ -179,7 +179,7 @@ async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
         await asyncio.wait([reading])
         del reading
         async with asyncio.timeout(60):
-            while client._palm_core.jobs:
+            while client._core.jobs:
                 await asyncio.sleep(0.01)
 
 
@@ -285,7 +285,7 @@ def test_call_timeout_applies_while_the_registry_is_down() -> None:
     with pytest.raises(WaitTimeout, match=r"no answer from the registry within 0\.2 s"):
         client.call("letters.echo", b"x", timeout=0.2)
     errors: list[PalmError | None] = []
-    client._palm_core.when_connected(lambda engine, error: errors.append(error))
+    client._core.when_connected(lambda engine, error: errors.append(error))
     client.close()
     assert [type(error) for error in errors] == [ClientClosed]
 

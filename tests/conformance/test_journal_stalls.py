@@ -23,7 +23,6 @@ from palm.ports.journal import journal_timeout
 from palm.testing import Simulation
 from tests.conformance.test_journal_deployments import sql
 from tests.conformance.test_journal_replication import Pair
-from tests.released.test_together import released
 from tests.support.cluster import Cluster, cluster, wait_until
 from tests.support.letters import Letters
 from tests.support.services import pgpool
@@ -32,7 +31,6 @@ from tests.support.tools import require
 
 psycopg = pytest.importorskip("psycopg")
 
-__all__ = ["released"]  # a fixture
 
 SHOP = """
 import palm
@@ -240,24 +238,6 @@ def test_simulated_job_is_taken_over_from_an_owner_that_stops_in_a_transaction(m
         assert isinstance(task.exception(), palm.JobTakenOver)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["d30bc01d"])
-@pytest.mark.parametrize("options", ["", "?application_name=nightly"])
-def test_job_is_taken_over_from_a_release_that_sets_no_label(shop, url, released: str, options: str, caplog) -> None:
-    program = Path(released).with_name("stalling_job.py")
-    program.write_text(
-        "import palm, sys\n"
-        "palm.Client(sys.argv[-1], journal=sys.argv[1]).run('job', range(5), 'shop.sell', into=palm.Table('sales'))"
-    )
-    with closing(StallingLink(url, INSERT_SALE, is_lost=False)) as link:
-        owner = shop.start(link.url + options, script=str(program))
-        assert link.has_stalled.wait(60), owner.output
-        owner.process.kill()
-        with palm.Client(shop.endpoint, journal=url) as client:
-            assert client.run("job", range(5), "shop.sell", into=palm.Table("sales")).ledger.delivered == 5
-    assert "ended the stalled PostgreSQL session" in caplog.text
-
-
 # -- which sessions are ended -----------------------------------------------------------------------------------------
 
 
@@ -301,7 +281,7 @@ def lock(keys: tuple[int, int]) -> str:
 
 
 def lock_of_dispatcher(namespace: str, dispatcher: str) -> str:
-    """Return the label of release 0.9.0."""
+    """Return the label that 0.16.0 sets."""
     return lock(tuple(crc32(f"palm dispatcher {name}".encode()) >> 1 for name in (namespace, dispatcher)))
 
 
@@ -342,9 +322,7 @@ def test_takeover_ends_only_the_sessions_of_its_own_work(url, caplog, monkeypatc
         (JOB, lock(stalls.job_label("palm", "other").keys), "palm", "ignored"),
         (JOB, lock(stalls.job_label("other", "job").keys), "palm", "ignored"),
         (JOB, f"SELECT pg_advisory_xact_lock({(JOB.keys[0] << 32) + JOB.keys[1]})", "palm", "ignored"),
-        (JOB, UPDATE_JOB, "palm", "ended"),
-        (JOB, f"SELECT commits FROM palm_jobs; {UPDATE_JOB}", "nightly", "ended"),
-        (JOB, UPDATE_JOB, "billing", "reported"),
+        (JOB, "SELECT commits FROM palm_jobs", "palm", "ignored"),
         (JOB, "INSERT INTO audit SELECT id FROM palm_jobs", "palm", "ignored"),
         (table, lock(table.keys), "palm", "ended"),
         (table, "INSERT INTO audit VALUES (NULL)", "palm", "reported"),

@@ -16,7 +16,7 @@ from palm import JournalError
 from palm.journal import schema, upgrade
 from palm.journal.urls import open_journal
 from palm.ports.journal import journal_timeout
-from tests.released.test_together import released, releases_from
+from tests.released.trees import PREVIOUS, released
 from tests.support.cluster import wait_until
 from tests.tasks.test_real_claims import WORKLOAD, Site, site
 
@@ -160,8 +160,8 @@ def test_migration_gives_way_to_a_worker_that_locks_in_any_order(old_url: str, o
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", releases_from(4))
-def test_busy_workers_of_an_earlier_release_continue_during_an_upgrade(site: Site, released, threads, monkeypatch):
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_busy_workers_of_the_previous_release_continue_during_an_upgrade(site: Site, released, threads, monkeypatch):
     workers = [site.start("front", released) for _ in range(2)]
     payload = b'{"name": "call", "seconds": [0.02]}'.hex()
     add_backlog = (

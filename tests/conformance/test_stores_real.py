@@ -83,7 +83,7 @@ def test_stores_on_processes(client: Client, check: Check) -> None:
 
 def replica_set(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:
     """Return the replica set recorded in the registry."""
-    record = decode_store(client._palm_run_steps(lambda open: _record(client, server, open)))
+    record = decode_store(client._run_steps(lambda open: _record(client, server, open)))
     return () if record is None else record.members
 
 
@@ -92,4 +92,4 @@ def _record(client: Client, server: str, open: Wake) -> Steps[bytes]:
         listing = await engine.host.registry.get(store_key("palm", server))
         return listing.records[0].value if listing.records else b""
 
-    return (yield from client._palm_core.await_on_io_thread(open, read))
+    return (yield from client._core.await_on_io_thread(open, read))

@@ -1,5 +1,6 @@
 """CSV cells are converted to the types that the route's first function expects."""
 
+import json
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
@@ -7,6 +8,8 @@ from typing import Any, Literal
 
 import pydantic
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import palm
 from palm import Files, RegisteredServer
@@ -16,6 +19,7 @@ from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import Field, FunctionColumns
 from palm.testing import Simulation
+from tests.connectors.rehashed_rows import Colour
 from tests.connectors.test_reading_files import read
 
 SALES = "order,amount,code,paid,day,size\n007,2.5,007,true,2026-01-02,1\n8,,x,0,,2\n9,abc,y,1,,1\n"
@@ -143,3 +147,17 @@ def test_a_job_that_has_sent_strings_continues_with_types_in_a_file_that_has_gro
     )
     files.open(JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), types=types))
     assert read(files, position)[0] == [b'{"count":2}']
+
+
+@given(st.lists(st.tuples(st.sampled_from(["red", "RED", "blue"]), st.sampled_from(["1", "", "1 000"])), min_size=1))
+def test_enum_in_types_applies_to_every_row_alike(tmp_path_factory, rows) -> None:
+    path = tmp_path_factory.mktemp("colours") / "a.csv"
+    path.write_text("colour,count\n" + "".join(f"{colour},{count}\n" for colour, count in rows))
+    source = Files(path, types={"colour": Colour, "count": int})
+    records = source.read(None).payloads
+    source.close()
+    for (colour, _), record in zip(rows, records, strict=True):
+        if colour == "blue":
+            assert "'blue' in column 'colour' is not a valid Colour" in record.reason
+        else:
+            assert json.loads(record)["colour"] == "red"

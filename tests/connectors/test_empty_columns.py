@@ -19,7 +19,6 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 from palm import Client, Files
-from palm.direct.messages import Target
 from palm.testing import Simulation
 from tests.connectors.table_servers import Tables
 from tests.support.examples import scaled
@@ -167,13 +166,6 @@ def test_nan_in_a_column_that_is_not_a_number_does_not_make_it_one(sim, tmp_path
     lake = pq.read_table(tmp_path / "out", partitioning=HIVE).sort_by("id")
     assert lake.field("new").equals(pa.field("new", pa.null()), check_metadata=True)
     assert lake.drop_columns(["id", "new"]).to_pylist() == [table.to_pylist()[0] for [table] in nights]
-
-
-def test_a_client_of_an_earlier_release_gets_no_provisional_type(sim, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("palm.direct.client.publisher.Target", lambda accepts_provisional, **fields: Target(**fields))
-    sink = Files(tmp_path / "out/{id}.parquet")
-    run_nights(start(sim, tmp_path), tmp_path, [[EMPTY]], "tips.labelled", sink, direct=True)
-    assert pq.read_table(tmp_path / "out")["tip"].type == pa.null()
 
 
 @both_kinds

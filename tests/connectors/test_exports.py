@@ -171,9 +171,9 @@ def test_files_without_a_header_are_told_of_columns(jobs):
     assert (jobs.run(columns=["name", "count"]), jobs.warnings) == (ROWS, [])
 
 
-def test_command_takes_columns_and_keeps_the_abbreviation_of_continues():
+def test_command_takes_columns():
     job.add_arguments(parser := CommandParser())
-    args = parser.parse_args(["a.b", "--in", "a.csv", "--columns", "id, name", "--incremental", "--co", "old"])
+    args = parser.parse_args(["a.b", "--in", "a.csv", "--columns", "id, name", "--incremental", "--continues", "old"])
     assert (named_job._source(args)._options.columns, args.continues) == (["id", "name"], "old")
 
 

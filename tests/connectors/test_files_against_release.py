@@ -1,7 +1,8 @@
-"""Every difference from a release corrects a wrong value or refuses an ambiguous one, and its jobs resume."""
+"""Every difference from the previous release corrects a value or refuses an ambiguous one, and begun jobs resume."""
 
 import csv
 import io
+import json
 import os
 import pickle
 import shutil
@@ -22,32 +23,15 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 
 from palm import Client
+from tests.connectors import rehashed_rows
 from tests.connectors.generation import generated
-from tests.released import file_jobs, parquet_job
-from tests.released.test_together import released
+from tests.released.stored import file_jobs, parquet_job
+from tests.released.trees import COMMITS, PREVIOUS, released, releases_since
 from tests.support.cluster import cluster, wait_until
 
 __all__ = ["released"]  # a fixture
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.parametrize(
-        "release",
-        [
-            "7a91420c",
-            "5bec54d8",
-            "17c15eb6",
-            "95bdca75",
-            "05a6e51a",
-            "4063a9e8",
-            "d30bc01d",
-            "2e9dc402",
-            "24c9d519",
-            "22b156fa",
-            "b3be1ae2",
-        ],
-    ),
-]
+against_previous = pytest.mark.parametrize("release", [PREVIOUS])
 
 
 @pytest.fixture
@@ -122,7 +106,9 @@ def is_ambiguous(path, types, index, error):
     return False
 
 
+@pytest.mark.long
 @pytest.mark.representative
+@against_previous
 @generated(300)
 @given(csv_files())
 def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tmp_path, file):
@@ -160,6 +146,8 @@ VALUES = [
 ]
 
 
+@pytest.mark.long
+@against_previous
 @generated(30)
 @given(st.lists(st.sampled_from(VALUES), min_size=1, max_size=2), st.data())
 def test_a_result_is_written_as_before_or_corrected(call_released, tmp_path_factory, kinds, data):
@@ -177,6 +165,31 @@ def test_a_result_is_written_as_before_or_corrected(call_released, tmp_path_fact
         assert new in (old, right)
 
 
+@against_previous
+def test_position_stays_valid_for_rows_that_the_release_sent_with_other_values(released, tmp_path):
+    """A file whose time has changed is compared with the checksum of the rows that the job has read."""
+    rows = [f"{colour},{count}\n" for colour in ("red", "RED", "blue") for count in ("1", "", "1 000", "many")]
+    (tmp_path / "in.csv").write_text("colour,count\n" + "".join(rows))
+    (tmp_path / "in.paths.csv").write_text("path,count\na/b,1\na/b,\na/b,1 000\n")
+    (tmp_path / "in.prices.csv").write_text("colour,price\nblue,1.5 \nred,\n")
+    ticks, clock = [1, 1000, 1001, 10**9, 86_400 * 10**9 - 1, None], pyarrow.time64("ns")
+    columns = {
+        "at": pyarrow.array(ticks, clock),
+        "list": pyarrow.array([[tick, 5] for tick in ticks], pyarrow.list_(clock)),
+        "text": ["00:00:00.000000001"] * len(ticks),
+        "ratio": [float("nan"), *range(len(ticks) - 1)],
+    }
+    pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "in.parquet")
+    environment = os.environ | {"PYTHONPATH": str(Path(released).parent)}
+    stored = subprocess.check_output([sys.executable, "-P", rehashed_rows.__file__, tmp_path], env=environment)
+    for file in tmp_path.glob("in.*"):
+        os.utime(file, (1, 1))
+    for source, position in zip(rehashed_rows.sources(tmp_path), json.loads(stored), strict=True):
+        assert rehashed_rows.last_position(source, position)["checksum"] == position["checksum"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", releases_since("0.4.0"))
 def test_a_parquet_job_that_the_release_began_resumes_after_a_kill(release, released, tmp_path):
     """Files of 0.4.0 have no room for cents, and text for the dict. The release is killed before the source's end."""
     orders = [
@@ -186,25 +199,26 @@ def test_a_parquet_job_that_the_release_began_resumes_after_a_kill(release, rele
     for number, part in enumerate([orders[:-1000], orders[-1000:]]):
         lines = (f'{one.id};{one.price};"{one.note}"\n'.replace(".", ",") for one in part)
         (tmp_path / f"in{number}.csv").write_text("id;price;note\n" + "".join(lines))
+
+    def start(deployment, client_script, server_script):
+        server = deployment.start("run", f"{parquet_job.__file__}:Shop", "--name", "shop", script=server_script)
+        server.wait_for("serves at")
+        return deployment.start(str(tmp_path), script=client_script, fresh=True), server
+
     with cluster() as deployment:
-
-        def start(client_script, server_script):
-            server = deployment.start("run", f"{parquet_job.__file__}:Shop", "--name", "shop", script=server_script)
-            server.wait_for("serves at")
-            return deployment.start(str(tmp_path), script=client_script, fresh=True), server
-
-        older = start(shutil.copy(parquet_job.__file__, Path(released).parent), released)
+        older = start(deployment, shutil.copy(parquet_job.__file__, Path(released).parent), released)
         wait_until(lambda: list(tmp_path.glob("out/*.parquet")), 120, lambda: older[0].output)
         for process in older:
             process.kill()
-        price_type = pyarrow.decimal128(2, 0) if release == "b3be1ae2" else pyarrow.decimal128(38, 18)
+    with cluster() as deployment:  # a new registry, without the record of the killed instance
+        price_type = pyarrow.decimal128(2, 0) if release == COMMITS["0.4.0"] else pyarrow.decimal128(38, 18)
         assert pyarrow.parquet.read_table(tmp_path / "out")["price"].type == price_type
         with Client(deployment.endpoint, journal=str(tmp_path / "journal.db")) as client:
             ledger = client.named_jobs.info("sales").ledger
             assert ledger.failed == 1 and ledger.sent < len(orders)
             client.named_jobs.retry("sales")
         (tmp_path / "gate").touch()
-        newer, _ = start(parquet_job.__file__, "")
+        newer, _ = start(deployment, parquet_job.__file__, "")
         assert newer.wait(120) == 0, newer.output
 
     sales = [astuple(parquet_job.sale_of(order)) for order in orders]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import pickle
 import shlex
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-import palm
 from palm.cli import job
 from palm.cli.parser import CommandParser
 from palm.testing import Simulation
@@ -66,10 +64,6 @@ def test_warnings_can_be_switched_off(jobs: FrameJobs, caplog: pytest.LogCapture
     write(jobs, "in.csv", "a\n1\n")
     caplog.set_level(logging.ERROR, "palm.client.data")
     assert not jobs.start("in.csv")
-
-
-def test_pickled_files_do_not_need_the_modules_of_the_warnings() -> None:
-    assert b"warnings" not in pickle.dumps(palm.Files("in.csv"))
 
 
 # -- numbers in CSV ---------------------------------------------------------------------------------------------------

@@ -91,12 +91,6 @@ def test_flag_without_its_files_is_a_usage_error(options: list[str], advice: str
     assert advice in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("flag", "name"), [("--r", "record"), ("--re", "record"), ("--in", "source")])
-def test_abbreviation_keeps_its_meaning(flag: str, name: str) -> None:
-    job.add_arguments(parser := CommandParser())
-    assert getattr(parser.parse_args(["letters.odd", flag, "file"]), name) == "file"
-
-
 def test_partition_columns_can_be_listed_or_repeated() -> None:
     job.add_arguments(parser := CommandParser())
     args = parser.parse_args(["letters.odd", "--partition-by", "year,month", "--partition-by", "day"])

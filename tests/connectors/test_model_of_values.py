@@ -2,13 +2,10 @@
 
 Each column has ordinary values, which must arrive, and extreme ones, which may fail. A folder usually gets its rows in
 two runs, so that the later ones meet a settled schema, and with it the fast paths.
-
-There is one exception: a function gets only the microseconds of Parquet's times of day, with a warning.
 """
 
 import json
 import math
-import re
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -18,11 +15,16 @@ from uuid import UUID
 
 import pyarrow.parquet
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import palm
 from palm import Files
 from palm.connectors.files.formats import unstorable
+from palm.connectors.files.formats.clock_ticks import to_ticks
+from palm.connectors.files.formats.parquet import read_parquet
 from palm.connectors.files.formats.parquet_cells import has_inexact_times
+from palm.connectors.files.formats.parquet_writer import choose_schema, table_of
 from palm.connectors.files.formats.result_tables import lines_of
 from palm.errors import ResultRejected
 from palm.named_jobs.row_values import typed_value
@@ -204,20 +206,13 @@ def stored_values(folder, column, shape):
 
 def parse_text(column, text):
     # Limit in docs/sources-and-sinks.md: "If those need more than 38 digits, the column is text."
-    # Limit in docs/sources-and-sinks.md: "Durations with nanoseconds make a new Parquet column text."
-    assert column.hint in (int, Decimal) or column is COLUMNS["duration in ns"], f"the column has become text: {text}"
+    assert column.hint in (int, Decimal), f"the column has become text: {text}"
     if text is None:
         return None
     value = text.removeprefix('{"inner":').strip('[]"}')
     if value == "null":
         return None
-    return parse_nanoseconds(value) if column.hint is timedelta else Decimal(value)
-
-
-def parse_nanoseconds(duration):
-    """Parse a duration as pandas writes it, with a sign only for the days."""
-    days, hours, minutes, seconds = map(Decimal, re.fullmatch(r"P(.+)DT(.+)H(.+)M(.+)S", duration).groups())
-    return (((days * 24 + hours) * 60 + minutes) * 60 + seconds) * 10**9
+    return Decimal(value)
 
 
 def check_job(sim, rng, column, *, is_direct, is_folder):
@@ -241,13 +236,10 @@ def check_job(sim, rng, column, *, is_direct, is_folder):
         client.run(name, source, f"{name}.{function}", into=sink, direct=is_direct)
 
     stored = stored_values(root / "out", column, shape)
-    given = ordinary | others
-    if column is COLUMNS["time in ns"]:
-        given = {id: ticks and ticks - ticks % 1000 for id, ticks in given.items()}
-        assert stored.keys() == given.keys()
-    assert stored == {id: expected_value(column, given[id]) for id in stored}, function
+    sent = ordinary | others
+    assert stored == {id: expected_value(column, sent[id]) for id in stored}, function
     failures = [str(failure.error) for failure in client.named_jobs.failures(name)]
-    missing = given.keys() - stored.keys()
+    missing = sent.keys() - stored.keys()
     assert len(failures) == len(missing)
     assert missing <= set(range(100, 100 + len(extreme))), failures
 
@@ -388,36 +380,77 @@ def test_column_with_any_name_is_checked(name):
         unstorable.StorableCheck({name: "decimal"}).check(lines)
 
 
+WITH_NANOSECONDS = {
+    "time in ns": [1, 1000, 86_400 * 10**9 - 1, None],
+    "duration in ns": [1, -1, 10**9, -(10**9) - 10, 2**63 - 1, None],
+}
+clock_columns = pytest.mark.parametrize("name", WITH_NANOSECONDS)
+
+
+@clock_columns
 @pytest.mark.parametrize("is_direct", [False, True])
-@pytest.mark.parametrize(("shape", "nanoseconds"), [("scalar", 0), ("scalar", 999), ("list", 1), ("struct", 1)])
-@pytest.mark.parametrize("function", ["typed", "untyped"])
-def test_times_are_truncated_with_one_warning_if_digits_are_lost(sim, caplog, is_direct, shape, nanoseconds, function):
-    column, shape = COLUMNS["time in ns"], SHAPES[shape]
-    last_microsecond = 86_400 * 10**9 - 1000
-    for id in 1, 2:
-        write_source(sim.folder / f"in/{id}", column, shape, {id: last_microsecond + nanoseconds}, is_csv=False)
-    sim.serve(server_for(shape.hint(time)), name="rows", allow_files=[sim.folder])
-    source, sink = Files(sim.folder / "in/*"), Files(sim.folder / "out/{id}.parquet")
-
-    sim.client().run("job", source, f"rows.{function}", into=sink, direct=is_direct)
-
-    assert stored_values(sim.folder / "out", column, shape) == {1: last_microsecond, 2: last_microsecond}
-    assert sum("nanoseconds in 'cell'" in message for message in caplog.messages) == bool(nanoseconds)
-
-
-@pytest.mark.parametrize("is_direct", [False, True])
-@pytest.mark.parametrize("path", ["all.parquet", "{id}.parquet"])
-def test_durations_keep_their_nanoseconds(sim, is_direct, path):
-    column, shape = COLUMNS["duration in ns"], SHAPES["scalar"]
-    values = dict(enumerate([1, -1, 10**9, 2**63 - 1, None]))
+@pytest.mark.parametrize(
+    ("path", "shape"), [("all", "scalar"), ("all", "struct"), ("{id}", "scalar"), ("{id}", "list")]
+)
+def test_dict_rows_keep_their_nanoseconds_in_a_typed_column(sim, caplog, name, is_direct, path, shape):
+    column, shape, values = COLUMNS[name], SHAPES[shape], dict(enumerate(WITH_NANOSECONDS[name]))
     write_source(sim.folder / "in", column, shape, values, is_csv=False)
     (sim.folder / "out").mkdir()
-    sim.serve(server_for(timedelta), name="rows", allow_files=[sim.folder])
-    source, sink = Files(sim.folder / "in.parquet"), Files(sim.folder / "out" / path)
+    sim.serve(server_for(column.hint), name="rows", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / "in.parquet"), Files(sim.folder / f"out/{path}.parquet")
 
     sim.client().run("job", source, "rows.untyped", into=sink, direct=is_direct)
 
     assert stored_values(sim.folder / "out", column, shape) == values
+    assert not any("nanoseconds" in message for message in caplog.messages)
+
+
+@clock_columns
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize("function", ["typed", "untyped"])
+def test_nanoseconds_fail_alone_in_a_field_or_a_folder_of_microseconds(sim, name, is_direct, function):
+    column, shape = COLUMNS[name], SHAPES["scalar"]
+    sim.serve(server_for(column.hint), name="rows", allow_files=[sim.folder])
+    source, sink = Files(sim.folder / "in/*", incremental=True), Files(sim.folder / "out/{id}.parquet")
+    client = sim.client()
+
+    for number, values in enumerate([{0: 1000}, {1: 1001, 2: 2000}]):
+        write_source(sim.folder / f"in/{number}", column, shape, values, is_csv=False)
+        client.run("job", source, f"rows.{function}", into=sink, direct=is_direct)
+
+    assert stored_values(sim.folder / "out", column, shape) == {0: 1000, 2: 2000}
+    [failure] = client.named_jobs.failures("job")
+    assert "'cell'" in str(failure.error) and "has nanoseconds" in str(failure.error)
+
+
+@clock_columns
+@pytest.mark.parametrize("shape", SHAPES)
+def test_rewriting_a_file_keeps_its_nanoseconds(tmp_path, name, shape):
+    values = dict(enumerate(WITH_NANOSECONDS[name]))
+    write_source(tmp_path / "in", COLUMNS[name], SHAPES[shape], values, is_csv=False)
+    table = pyarrow.parquet.read_table(tmp_path / "in.parquet")
+    with open(tmp_path / "in.parquet", "rb") as file:
+        batches = list(read_parquet(file, None))
+    [(rows, types)] = batches
+    assert table_of(choose_schema(batches), rows, types).equals(table)
+
+
+@given(st.integers(-(2**63) + 1, 2**63 - 1))
+def test_each_notation_of_a_duration_has_its_nanoseconds(ticks):
+    seconds, fraction = divmod(abs(ticks), 10**9)
+    signed = f"{'-' * (ticks < 0)}PT{seconds}.{fraction:09}S"
+    in_pandas = pytest.importorskip("pandas").Timedelta(ticks)
+    for text in signed, in_pandas.isoformat(), str(in_pandas):
+        assert to_ticks(typed_value(text, "duration"), "duration") == ticks, text
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [("time64", "01:02:03.0000000001"), ("duration", "PT0.0000000001S"), ("duration", "P200000DT0.000000001S")],
+)
+def test_time_that_nanoseconds_cannot_hold_is_rejected(kind, text):
+    with pytest.raises(ResultRejected, match="'cell'.*round it to microseconds"):
+        unstorable.StorableCheck({"cell": kind}).check(json.dumps({"cell": text}).encode() + b"\n")
 
 
 @pytest.mark.parametrize("is_direct", [False, True])

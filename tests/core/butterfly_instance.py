@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from palm.core.effect import Invoke, Send
 from palm.core.event import BatchReceived, ControlReceived, Elected, InstanceUp
 from palm.core.kinds import ScatterPolicy
 from palm.core.message import (
     Header,
-    Hello,
     Instance,
     Peer,
     Pull,
@@ -18,7 +15,7 @@ from palm.core.message import (
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.testing.harness import NS, Harness
 from tests.core.invocations import finished
-from tests.core.nodes import BEGIN, CLIENT, FIRST, JOB, batch_of, instance_of, peer_of, upper
+from tests.core.nodes import BEGIN, CLIENT, FIRST, JOB, batch_of, hello_to, instance_of, peer_of, upper
 
 ME, LEADER, WORKER = peer_of("one", 0), peer_of("one", 1), peer_of("one", 2)
 PLAIN = Header(JOB, FIRST, 0)
@@ -30,27 +27,25 @@ class ButterflyHarness(Harness):
 
     node: ButterflyNode
 
-    def __init__(self, scatter: ScatterPolicy | None = None, *, concurrent: bool = False) -> None:
+    def __init__(self, scatter: ScatterPolicy | None = None) -> None:
         functions = "f", "g"
-        node = ButterflyNode(
-            peer=ME, server="one", functions=functions, scatter=scatter, concurrent=concurrent, now=BEGIN
-        )
+        node = ButterflyNode(peer=ME, server="one", functions=functions, scatter=scatter, now=BEGIN)
         super().__init__(node, now=BEGIN)
-        self.post(ControlReceived(CLIENT, Hello(1, ME, "palm", "x")))
+        self.post(ControlReceived(CLIENT, hello_to(ME)))
 
     def elect(self, term: int = 5, seconds: float = 1_000) -> None:
         self.post(Elected(term, self.now + round(seconds * NS)))
 
     def sibling(self, peer: Peer, role: Role = "worker", term: int = 0) -> Instance:
         index = (ME, LEADER, WORKER).index(peer)
-        sibling = replace(instance_of("one", index), role=role, term=term)
+        sibling = instance_of("one", index, role=role, term=term)
         self.post(InstanceUp(sibling))
         return sibling
 
     def add_worker(self, credit: int = 2, term: int = 5) -> None:
         """Add a worker that asks for messages."""
         self.sibling(WORKER)
-        self.post(ControlReceived(WORKER, Hello(1, ME, "palm", "one")), ControlReceived(WORKER, Pull(term, credit)))
+        self.post(ControlReceived(WORKER, hello_to(ME, server="one")), ControlReceived(WORKER, Pull(term, credit)))
 
     def receive(self, *sequences: int, header: Header = PLAIN, peer: Peer = CLIENT) -> None:
         self.post(BatchReceived(peer, batch_of(*sequences, header=header)))

@@ -117,7 +117,7 @@ class Worker(Process):
         record = instance_of("one", len(fleet.processes), functions=("f",))
         node = ServerNode(peer=record.peer, server="one", functions=("f",), slots={"f": self.slots}, now=fleet.now)
         super().__init__(fleet, record.peer, node)
-        fleet.register(self, replace(record, slots=(self.slots,), confirms_parts=True, hands_over=True))
+        fleet.register(self, replace(record, slots=(self.slots,)))
 
     def perform(self, effect: Effect) -> None:
         match effect:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from fractions import Fraction
 from math import prod
-from typing import Sequence
+from typing import Any, Sequence
 
 from palm.core.client.node import ClientNode
 from palm.core.delivery.parts import path_of
-from palm.core.effect import Demand, Effect, Invoke, SendControl
+from palm.core.effect import Demand, Effect, Invoke, Send, SendControl
 from palm.core.event import (
     BatchReceived,
     ControlReceived,
@@ -20,8 +20,9 @@ from palm.core.event import (
     Offered,
     Opened,
 )
+from palm.core.instance import PROTOCOL_VERSION
 from palm.core.ledger import Ledger
-from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
+from palm.core.message import Batch, Done, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
 from palm.core.node import NEVER_NS
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
@@ -46,20 +47,28 @@ def peer_of(server: str, index: int = 0) -> Peer:
 
 def latest_ping(node: Harness, peer: Peer) -> int:
     """Return the number of the latest ping sent to the peer."""
-    return max((control.number for control in node.told(peer) if isinstance(control, Ping)), default=1)
+    return max((control.number for control in node.controls_sent_to(peer) if isinstance(control, Ping)), default=1)
 
 
-def instance_of(
-    server: str,
-    index: int = 0,
-    *,
-    functions: tuple[str, ...] = ("f", "g"),
-    draining: bool = False,
-    once: tuple[str, ...] = (),
-) -> Instance:
+def published(*, functions: tuple[str, ...], **fields: Any) -> Instance:
+    """Return a record like those of `describe_instance`, with `fields` in place of the defaults.
+
+    The functions have no limit on their concurrency, like coroutines, unless `fields` has `slots`.
+    """
+    kind = "SinkServer" if fields.get("join") else "RegisteredServer"
+    if fields.get("role") in ("leader", "worker", "alone"):
+        kind = "ButterflyServer"
+    return Instance(functions=functions, **{"kind": kind, "slots": (0,) * len(functions)} | fields)
+
+
+def instance_of(server: str, index: int = 0, *, functions: tuple[str, ...] = ("f", "g"), **fields: Any) -> Instance:
     peer = peer_of(server, index)
-    address = f"sim://{peer}:1"
-    return Instance(server=server, peer=peer, address=address, functions=functions, draining=draining, once=once)
+    return published(server=server, peer=peer, functions=functions, **{"address": f"sim://{peer}:1"} | fields)
+
+
+def hello_to(peer: Peer, *, server: str = "", term: int = 0) -> Hello:
+    """Return the `Hello` that a client sends to the peer, or that an instance of `server` does."""
+    return Hello(PROTOCOL_VERSION, peer, "palm", server or "x", term, moves_calls=not server)
 
 
 def batch_of(
@@ -131,8 +140,9 @@ class Server(WelcomingHarness):
         if linked:
             self.greet(CLIENT)
 
-    def greet(self, peer: Peer) -> None:
-        self.post(ControlReceived(peer, Hello(1, self.peer, "palm", "x")))
+    def greet(self, peer: Peer, *, server: str = "") -> None:
+        """Receive a `Hello` from a client, or from an instance of `server`."""
+        self.post(ControlReceived(peer, hello_to(self.peer, server=server)))
 
     def receive(self, *sequences: int, peer: Peer = CLIENT, **more: object) -> None:
         self.post(BatchReceived(peer, batch_of(*sequences, **more)))  # type: ignore[arg-type]
@@ -147,12 +157,21 @@ class Server(WelcomingHarness):
 
     def up(self, server: str, index: int = 0, **more: object) -> Peer:
         self.welcoming |= {peer_of(server, index)}
-        self.post(InstanceUp(instance_of(server, index, **more)))  # type: ignore[arg-type]
+        self.post(InstanceUp(instance_of(server, index, **more)))
         return peer_of(server, index)
 
     def expect(self, *servers: str) -> None:
         """Have the client announce a job that continues at these servers, so that the server connects to them."""
         self.post(ControlReceived(CLIENT, Ping(1, onward=servers)))
+
+    def warm_up(self, peer: Peer) -> None:
+        """Have this instance of `two` finish a message of another job, which lifts the limit for untried instances."""
+        self.receive(0, header=Header(JOB._replace(number=99), BOTH, 0))
+        self.finish()
+        [send] = self.of(Send)
+        assert send.peer == peer
+        self.post(ControlReceived(peer, Done(send.batch.header.flow, 1, succeeded=1)))
+        self.forget()
 
     def alive_at(self, seconds: int, *peers: Peer) -> None:
         """Advance time, with a `Pong` from each peer every second."""
@@ -172,7 +191,7 @@ class Client(WelcomingHarness):
     def up(self, server: str = "one", index: int = 0, **more: object) -> Peer:
         peer = peer_of(server, index)
         self.welcoming |= {peer}
-        self.post(InstanceUp(instance_of(server, index, **more)), InstancesListed(server))  # type: ignore[arg-type]
+        self.post(InstanceUp(instance_of(server, index, **more)), InstancesListed(server))
         return peer
 
     def down(self, server: str = "one", index: int = 0, *, silent: bool = True) -> None:
@@ -220,6 +239,14 @@ class Client(WelcomingHarness):
         header = job.header.at_stage(len(job.route))
         filled = [b"r%d" % sequence for sequence in sequences] if payloads is None else payloads
         self.post(BatchReceived(peer, batch_of(*sequences, header=header, payloads=filled, statuses=statuses)))
+
+    def warm_up(self, peer: Peer = peer_of("one")) -> None:
+        """Have this instance finish a message of another job, which lifts the limit for untried instances."""
+        self.open(number=99)
+        self.offer(b"", number=99)
+        assert self.of(Send)[-1].peer == peer
+        self.answer(0, peer=peer, number=99)
+        self.forget()
 
     def alive(self, seconds: float, *peers: Peer, in_flight: int = 0) -> None:
         """Advance time, with a `Pong` from each peer every half second."""

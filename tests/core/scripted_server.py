@@ -69,14 +69,13 @@ class ScriptedServer(Process):
         self.is_able = True
 
         functions, is_sink = tuple(self.stages), KINDS[name] == "SinkServer"
-        record = instance_of(name, len(world.processes), functions=functions)
-        record = replace(record, kind=KINDS[name], slots=(self.slots,) * len(functions), confirms_parts=True)
-        record = replace(record, hands_over=True)
+        slots = (self.slots,) * len(functions)
+        record = instance_of(name, len(world.processes), functions=functions, kind=KINDS[name], slots=slots)
         options = {"peer": record.peer, "server": name, "functions": functions, "max_in_flight": limit}
         options |= {"now": world.now, "slots": dict.fromkeys(functions, self.slots)}
         if name == "reduce":
             node = ButterflyNode(**options, pack=encode_parts)
-            record = replace(record, role="worker", every=script.every, accepts_packed=True)
+            record = replace(record, role="worker", every=script.every)
         elif name in ("parallel", "scatter"):
             node = ButterflyNode(**options, concurrent=True, scatter=script.policy if name == "scatter" else None)
             record = replace(record, role="worker")

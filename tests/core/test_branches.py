@@ -20,8 +20,8 @@ from palm.core.delivery.parts import (
     path_of,
 )
 from palm.core.effect import Invoke, Send
-from palm.core.event import BatchReceived, Finished
-from palm.core.message import Batch, Direction, Header, Split, Status
+from palm.core.event import BatchReceived, ControlReceived, Finished
+from palm.core.message import Batch, Direction, Done, Header, Split, Status
 from palm.core.route import parse_route
 from palm.core.server import dedup_tables
 from palm.core.server.dedup_tables import DedupTables
@@ -78,6 +78,8 @@ def test_copies_keep_their_ids_when_resent_but_not_when_the_function_runs_again(
         server.receive(*range(5, 8), header=SOURCE)
         assert sent(server) == {stage: rows[5:8] for stage, rows in attempts[-1].items()} and not server.of(Invoke)
         server.node._forget_job(JOB)
+        for stage, name in ((1, "two"), (2, "three")):
+            server.post(ControlReceived(peer_of(name), Done(SOURCE.at_stage(stage).flow, 23, succeeded=20)))
         server.forget()
     assert len(attempts[1][1]) == 20 and not set(attempts[0][1]) & set(attempts[1][1])
 
@@ -94,7 +96,6 @@ def test_result_for_branches_is_not_evicted(monkeypatch) -> None:
 
 
 def test_former_leader_gives_its_successor_the_result_for_each_branch() -> None:
-    """A leader of an earlier release would send a single result past the branches."""
     state = ServerState(peer=peer_of("one"), server="one", functions=(), max_in_flight=9, join="arrival", pack=None)
     state.leader = peer_of("one", 1)
     sender = ResultSender(state, None, None)

@@ -29,7 +29,6 @@ from palm.core.message import (
     Direction,
     Has,
     Header,
-    Hello,
     JobId,
     LostMessages,
     Over,
@@ -41,13 +40,24 @@ from palm.core.message import (
     Status,
     WhoHas,
 )
-from palm.core.parallel.worker import LEGACY_CONCURRENT_CREDIT, LEGACY_CREDIT
+from palm.core.parallel.worker import MAX_CREDIT
 from palm.core.peers.terms import StepDownPolicy
 from palm.core.route import parse_route
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, ButterflyHarness
 from tests.core.invocations import finished
-from tests.core.nodes import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper
+from tests.core.nodes import (
+    CLIENT,
+    FIRST,
+    JOB,
+    OTHER_CLIENT,
+    batch_of,
+    hello_to,
+    instance_of,
+    latest_ping,
+    peer_of,
+    upper,
+)
 
 
 def test_worker_rejects_messages_from_clients():
@@ -105,7 +115,7 @@ def test_leader_does_not_claim_to_hold_messages_that_are_at_a_worker():
     node.add_worker(credit=2)
     node.receive(0, 1, 2)
     node.post(ControlReceived(CLIENT, WhoHas(7, 1, (0, 1, 2))))
-    assert node.told(CLIENT)[-1] == Has(7, 1, (2,))
+    assert node.controls_sent_to(CLIENT)[-1] == Has(7, 1, (2,))
 
 
 def test_cancellation_reaches_the_worker_that_holds_the_message():
@@ -115,7 +125,7 @@ def test_cancellation_reaches_the_worker_that_holds_the_message():
     node.add_worker(credit=1)
     node.receive(0, 1)
     node.post(ControlReceived(CLIENT, Cancel(JOB, (0, 1))))
-    assert node.told(WORKER)[-1] == Cancel(JOB, (0, 1))
+    assert node.controls_sent_to(WORKER)[-1] == Cancel(JOB, (0, 1))
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])] and node.answers() == []
 
@@ -131,7 +141,7 @@ def test_queued_messages_of_a_disconnected_client_are_not_assigned():
     node.advance(1)
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])]
-    node.post(ControlReceived(CLIENT, Hello(1, ME, "palm", "x")))
+    node.post(ControlReceived(CLIENT, hello_to(ME)))
     assert node.answers() == [(1, Status.BUSY), (0, Status.OK)], "the assigned message is still answered"
 
 
@@ -251,7 +261,7 @@ def test_leader_steps_down_and_works_for_a_later_leader():
     node.elect(term=5)
     sibling = node.sibling(LEADER, "leader", 9)
     assert Dial(LEADER, sibling.address) in node.effects
-    assert node.told(LEADER)[-1] == Pull(9, LEGACY_CREDIT)
+    assert node.controls_sent_to(LEADER)[-1] == Pull(9, MAX_CREDIT)
     other = ButterflyHarness()
     other.elect(term=5)
     other.post(Deposed())
@@ -271,12 +281,16 @@ def test_draining_instance_that_is_elected_accepts_no_messages():
 
 @pytest.mark.parametrize("once", [False, True])
 def test_draining_leader_rejects_the_messages_that_its_workers_are_running(once: bool):
-    """The next leader asks the workers. At-most-once messages are not rejected."""
+    """It does so when its drain runs out of time, and the next leader asks the workers. At-most-once messages are not
+    rejected.
+    """
     node = ButterflyHarness()
     node.elect()
     node.add_worker()
     node.receive(0, header=Header(JOB, FIRST, 0, at_most_once=once))
     node.post(DrainRequested(), Deposed())
+    assert node.answers() == [], "until then, it waits for its workers' results"
+    node.post(DrainRequested(is_out_of_time=True))
     assert node.answers() == ([] if once else [(0, Status.AWAY)])
 
 
@@ -284,24 +298,20 @@ def test_instance_does_not_work_for_a_worker_or_an_earlier_leader():
     """When the latest leader is gone, it waits for the next one."""
     node = ButterflyHarness()
     node.sibling(WORKER)
-    assert node.told(WORKER) == []
+    assert node.controls_sent_to(WORKER) == []
     node.sibling(WORKER, "leader", 9)
     node.sibling(LEADER, "leader", 5)
     node.post(InstanceDown("one", WORKER))
-    assert node.told(LEADER) == []
+    assert node.controls_sent_to(LEADER) == []
 
 
 def test_worker_reports_that_it_cannot_run_anything():
     """Its leader reassigns its messages."""
-    node = ButterflyHarness(concurrent=True)
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     for error in ("ended with 1", ""):
         node.post(FunctionsUnavailable(frozenset({"f"} if error else ()), error))
-    assert node.told(LEADER)[1:] == [
-        Pull(5, LEGACY_CONCURRENT_CREDIT),
-        Pull(5, 0, unable=True),
-        Pull(5, LEGACY_CONCURRENT_CREDIT),
-    ]
+    assert node.controls_sent_to(LEADER)[1:] == [Pull(5, MAX_CREDIT), Pull(5, 0, unable=True), Pull(5, MAX_CREDIT)]
 
 
 def test_worker_reports_a_silent_leader_in_the_registry():
@@ -334,7 +344,7 @@ class UnreachableLeader(ButterflyHarness):
             self.complain(peer, peer in complaining)
 
     def complain(self, peer: Peer, complains: bool = True) -> None:
-        sibling = replace(instance_of("one", (ME, LEADER, WORKER).index(peer)), role="worker")
+        sibling = instance_of("one", (ME, LEADER, WORKER).index(peer), role="worker")
         self.post(InstanceUp(replace(sibling, silent_leader=ME if complains else "")))
 
     def live(self, seconds: float) -> bool:
@@ -374,11 +384,7 @@ def test_leader_steps_down_if_most_instances_report_a_caller_that_cannot_reach_i
     """This also applies with two instances, even if another client can reach it."""
     node = UnreachableLeader()
     for peer, missed in ((LEADER, ME), (WORKER, "")):
-        node.post(
-            InstanceUp(
-                replace(instance_of("one", (ME, LEADER, WORKER).index(peer)), leader_unreachable_by_client=missed)
-            )
-        )
+        node.post(InstanceUp(instance_of("one", (ME, LEADER, WORKER).index(peer), leader_unreachable_by_client=missed)))
     assert not node.live(10)
     node.post(InstanceDown("one", WORKER))
     assert node.live(1.5)
@@ -493,7 +499,7 @@ def test_worker_tells_its_leader_the_round_trip_time():
     node.advance(0.7)
     node.post(ControlReceived(LEADER, Pong(latest_ping(node, LEADER))))
     node.advance(0.3)
-    assert [word for word in node.told(LEADER) if isinstance(word, Pull)][-1].trip_us == 200_000
+    assert [word for word in node.controls_sent_to(LEADER) if isinstance(word, Pull)][-1].trip_us == 200_000
 
 
 def test_worker_batches_its_answers_while_it_has_other_work():
@@ -556,7 +562,8 @@ def test_draining_worker_asks_for_no_more_work():
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     node.post(DrainRequested())
-    assert node.told(LEADER)[-1] == Pull(5, 0, 1, 0) and node.of(Drained) == []
+    pulls = [control for control in node.controls_sent_to(LEADER) if isinstance(control, Pull)]
+    assert pulls == [Pull(5, MAX_CREDIT), Pull(5, 0, 1, 0)] and node.of(Drained) == []
     node.run()
     assert node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.of(Drained) == [Drained()]
 
@@ -569,7 +576,7 @@ def test_worker_sends_one_pull_per_heartbeat():
     for _ in range(20):
         node.advance(0.1)
         node.post(Tick())
-    assert sum(isinstance(word, Pull) for word in node.told(LEADER)) == 4
+    assert sum(isinstance(word, Pull) for word in node.controls_sent_to(LEADER)) == 4
 
 
 def test_worker_ignores_older_terms_and_unknown_leaders():
@@ -605,7 +612,7 @@ def test_elected_worker_answers_clients_from_its_dedup_table():
     node.post(InstanceDown("one", LEADER))
     node.forget()
     node.advance(1)
-    assert node.told(LEADER) == [], "the previous leader gets no more requests for work"
+    assert node.controls_sent_to(LEADER) == [], "the previous leader gets no more requests for work"
     node.elect(term=9)
     node.forget()
     node.receive(0)
@@ -621,7 +628,7 @@ def test_lone_leader_runs_a_lost_workers_messages_after_a_delay():
     node.receive(0)
     node.advance(2)
     node.post(InstanceDown("one", WORKER))
-    assert node.told(CLIENT)[-1] == LostMessages(7, 1, "one", WORKER, (0,), True, kept=True), (
+    assert node.controls_sent_to(CLIENT)[-1] == LostMessages(7, 1, "one", WORKER, (0,), True, kept=True), (
         "the message is left for the next leader"
     )
     node.advance(9)

@@ -136,7 +136,7 @@ def test_idle_worker_is_freed_of_parts_that_are_no_longer_needed():
 def test_leader_that_steps_down_forgets_half_finished_messages():
     """It rejects only those that had not started."""
     node = leader_after_scatter()
-    node.post(ControlReceived(WORKER, Pull(5, 0, 0)))
+    node.post(ControlReceived(WORKER, Pull(5, credit=2, has=2)))  # the two parts leave it no room
     node.receive(1)
     node.forget()
     node.post(Deposed())

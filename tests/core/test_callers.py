@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from palm.core.effect import Abandon
-from palm.core.message import Hello, Refused
+from palm.core.message import Refused
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS, RECONNECT_GRACE_NS, Callers
 from palm.core.peers.presence import CHECK_INTERVAL_NS, Presence
-from tests.core.nodes import BEGIN, CLIENT, JOB, OTHER_CLIENT, peer_of
+from tests.core.nodes import BEGIN, CLIENT, JOB, OTHER_CLIENT, hello_to, peer_of
 
 ME = peer_of("one")
-HELLO = Hello(1, ME, "palm", "x")
+HELLO = hello_to(ME)
 
 
 def called(*peers: str) -> Callers:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.effect import Abandon, Drained, Invoke, WatchClient
 from palm.core.event import Cancelled, ClientGone, ControlReceived, DrainRequested, Finished, LinkClosed, Tick
-from palm.core.message import Cancel, Header, Ping, Status, Welcome
+from palm.core.message import Cancel, Header, Ping, Pong, Status, Welcome
 from palm.core.route import parse_route
 from palm.testing.harness import Item
 from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Client, Server, peer_of
@@ -29,8 +29,8 @@ def test_client_sends_cancel_to_the_instance_that_holds_the_message() -> None:
     client.offer(b"a", b"b")
     other = client.up("one", 1)
     client.post(Cancelled(1, (1, 7)))
-    assert client.told(one)[-1] == Cancel(JOB, (1,))
-    assert not any(isinstance(word, Cancel) for word in client.told(other))
+    assert client.controls_sent_to(one)[-1] == Cancel(JOB, (1,))
+    assert not any(isinstance(word, Cancel) for word in client.controls_sent_to(other))
     assert client.delivered() == [Item(1, b"", Status.CANCELLED)]
     client.answer(0, 1)
     assert client.delivered()[1:] == [Item(0, b"r0")]
@@ -45,7 +45,7 @@ def test_cancel_of_a_resent_message_goes_to_every_instance() -> None:
     client.alive(6, one, two)
     client.forget()
     client.post(Cancelled(1, (0,)))
-    assert client.told(one) == client.told(two) == [Cancel(JOB, (0,))]
+    assert client.controls_sent_to(one) == client.controls_sent_to(two) == [Cancel(JOB, (0,))]
 
 
 def test_cancel_of_a_message_that_waits_to_be_resent_reaches_its_first_stage() -> None:
@@ -56,7 +56,7 @@ def test_cancel_of_a_message_that_waits_to_be_resent_reaches_its_first_stage() -
     client.offer(b"a")
     client.answer(0, peer=two, statuses=[Status.BUSY], payloads=[b"two.g"])
     client.post(Cancelled(1, (0,)))
-    assert client.told(one)[-1] == Cancel(JOB, (0,))
+    assert client.controls_sent_to(one)[-1] == Cancel(JOB, (0,))
 
 
 def test_cancelled_message_is_abandoned() -> None:
@@ -78,7 +78,7 @@ def test_cancel_follows_a_message_to_the_next_stage() -> None:
     server.receive(0, 1, header=Header(JOB, BOTH, 0))
     server.finish(0)
     server.post(ControlReceived(CLIENT, Cancel(JOB, (0, 1))))
-    assert server.told(two)[-1] == Cancel(JOB, (0,))
+    assert server.controls_sent_to(two)[-1] == Cancel(JOB, (0,))
 
 
 def test_cancel_travels_along_a_route_only_once() -> None:
@@ -87,11 +87,11 @@ def test_cancel_travels_along_a_route_only_once() -> None:
     server.receive(0, header=Header(JOB, parse_route(["one.f", "two.f", "one.g"]), 0))
     server.finish()
     two = server.up("two")
-    server.greet(two)
+    server.greet(two, server="two")
     server.receive(0, header=Header(JOB, parse_route(["one.f", "two.f", "one.g"]), 2), peer=two)
     for _ in range(3):
         server.post(ControlReceived(two, Cancel(JOB, (0,))))
-    assert server.told(two).count(Cancel(JOB, (0,))) == 1
+    assert server.controls_sent_to(two).count(Cancel(JOB, (0,))) == 1
 
 
 def test_cancel_from_an_unknown_peer_is_ignored() -> None:
@@ -134,7 +134,7 @@ def test_at_most_once_message_of_a_disconnected_client_is_accepted() -> None:
     server.receive(0, header=ONCE)
     left(server)
     two = server.up("two")
-    server.greet(two)
+    server.greet(two, server="two")
     server.receive(1, header=ONCE, peer=two)
     assert server.invoked() == [0, 1] and server.of(Abandon) == []
 
@@ -154,7 +154,7 @@ def test_silence_alone_does_not_count_as_a_disconnect() -> None:
     server = Server()
     server.receive(0)
     server.advance(5)
-    assert server.told(CLIENT)[-1] == Welcome(1) and server.of(Abandon) == []
+    assert server.controls_sent_to(CLIENT)[-1] == Welcome(1) and server.of(Abandon) == []
     server.post(LinkClosed(CLIENT))
     server.advance(0.5)
     assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
@@ -170,7 +170,7 @@ def test_responsive_clients_are_not_probed() -> None:
     server.finish()
     server.forget()
     server.advance(10)
-    assert Welcome(1) not in server.told(CLIENT)
+    assert Welcome(1) not in server.controls_sent_to(CLIENT)
 
 
 def test_departure_of_a_client_without_jobs_affects_no_other_client() -> None:
@@ -188,7 +188,10 @@ def test_drain_waits_for_a_departed_client_with_at_most_once_results() -> None:
         server = Server()
         server.receive(0, 1, header=header)
         server.post(DrainRequested())
-        assert server.told(CLIENT) == [Welcome(1)] * 2, "a word that comes back where nobody is"
+        notice = Pong(0, draining=True, drain_notice=1)
+        assert server.controls_sent_to(CLIENT) == [Welcome(1), notice, Welcome(1)], (
+            "the second one bounces if the client is gone"
+        )
         server.post(LinkClosed(CLIENT))
         assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
         server.finish()
@@ -228,7 +231,7 @@ def test_drain_waits_a_second_for_a_client_that_never_connected() -> None:
     before = peer_of("one")
     for header, has_drained in ((Header(JOB, BOTH, 1), True), (Header(JOB, BOTH, 1, at_most_once=True), False)):
         server = Server(server="two", linked=False)
-        server.greet(before)
+        server.greet(before, server="one")
         server.receive(0, header=header, peer=before)
         server.finish()
         server.post(DrainRequested())
@@ -248,4 +251,4 @@ def test_quiet_client_is_probed_twice_a_second_regardless_of_extra_ticks() -> No
     for _ in range(20):
         server.advance(0.1)
         server.post(Tick())
-    assert server.told(CLIENT) == [Welcome(1)] * 4
+    assert server.controls_sent_to(CLIENT) == [Welcome(1)] * 4

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from palm.core.client.jobs import JobState
@@ -14,10 +12,11 @@ from palm.core.ledger import Ledger
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Over, Ping, Pong, Refused, Status, Welcome
 from palm.core.peers.links import Links
+from palm.core.scheduling.send_window import UNTRIED_LIMIT
 from palm.errors import NoSuchFunction
 from palm.testing.harness import Item
 from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer
-from tests.core.nodes import Client, instance_of, latest_ping, peer_of
+from tests.core.nodes import Client, instance_of, latest_ping, peer_of, published
 
 # -- opening ----------------------------------------------------------------------------------------------------------
 
@@ -152,6 +151,7 @@ def test_small_message_does_not_wait_for_another_jobs_large_ones() -> None:
 def test_limit_on_bytes_in_transit_grows_on_a_fast_link() -> None:
     """It reaches 16 MiB, and returns to 4 MiB once data takes over 250 ms."""
     client = ready(window_bytes=128 << 20)
+    client.warm_up()
     client.offer(*[bytes(1 << 20)] * 100)
     assert list(map(type, client.effects)) == [Send, SendControl, Send, SendControl], (
         "more may be sent once the first half has arrived"
@@ -251,9 +251,12 @@ def test_waiting_messages_do_not_go_to_an_instance_that_never_responded() -> Non
     client.post(ControlReceived(peer_of("one", 0), Welcome(1)))
     client.advance(0.5)
     client.offer(*[b"x"] * 2 * MAX_IN_FLIGHT)
+    assert {peer: len(sent) for peer, sent in sent_by_peer(client).items()} == {peer_of("one", 0): UNTRIED_LIMIT}
+    client.answer(0)
     full = pytest.approx(MAX_IN_FLIGHT, rel=1 / 16)
     assert {peer: len(sent) for peer, sent in sent_by_peer(client).items()} == {peer_of("one", 0): full}
     client.post(ControlReceived(peer_of("one", 1), Welcome(1)))
+    client.answer(sent_by_peer(client)[peer_of("one", 1)][0], peer=peer_of("one", 1))
     assert [len(sent) for sent in sent_by_peer(client).values()] == [full, full]
 
 
@@ -332,7 +335,7 @@ def test_job_ends_after_its_source_and_all_its_messages() -> None:
     assert client.of(Ended) == []
     client.answer(1)
     assert isinstance(client.effects[-1], Ended) and client.of(Ended) == [Ended(1)]
-    assert client.told(ONE)[-1] == client.told(TWO)[-1] == Over(7, 1)
+    assert client.controls_sent_to(ONE)[-1] == client.controls_sent_to(TWO)[-1] == Over(7, 1)
     client.answer(1)
     assert len(client.of(Ended)) == 1
 
@@ -383,7 +386,7 @@ def test_cancelling_a_job_ends_all_open_messages() -> None:
         (0, Status.CANCELLED),
         (2, Status.CANCELLED),
     ]
-    assert client.of(Ended) == [Ended(1)] and client.told(ONE)[-1] == Over(7, 1)
+    assert client.of(Ended) == [Ended(1)] and client.controls_sent_to(ONE)[-1] == Over(7, 1)
     client.answer(0)
     client.offer(b"late")
     client.post(Cancelled(1))
@@ -426,7 +429,7 @@ def test_heartbeats_list_the_open_jobs() -> None:
     client.post(SourceEnded(1))
     client.forget()
     client.advance(0.5)
-    assert client.told(ONE) == [Ping(1, open_jobs=(2,), next_job=3)]
+    assert client.controls_sent_to(ONE) == [Ping(1, open_jobs=(2,), next_job=3)]
 
 
 def test_heartbeats_carry_watermarks_if_the_route_has_an_ordered_sink() -> None:
@@ -437,8 +440,8 @@ def test_heartbeats_carry_watermarks_if_the_route_has_an_ordered_sink() -> None:
     for watermark in ((), (1,)):
         client.forget()
         client.advance(0.5)
-        assert [word.watermark for word in client.told(ONE) if isinstance(word, Ping)] == [watermark]
-        client.post(InstanceUp(replace(instance_of("one"), join="order")))
+        assert [word.watermark for word in client.controls_sent_to(ONE) if isinstance(word, Ping)] == [watermark]
+        client.post(InstanceUp(instance_of("one", join="order")))
 
 
 def test_unreachable_leader_is_reported_to_its_servers_other_instances() -> None:
@@ -448,21 +451,21 @@ def test_unreachable_leader_is_reported_to_its_servers_other_instances() -> None
         client = Client()
         client.up("one", 1)
         client.post(
-            InstanceUp(replace(instance_of("one"), role=role, term=5)),
+            InstanceUp(instance_of("one", role=role, term=5)),
             ControlReceived(ONE, Welcome(1)),
             InstancesListed("one"),
         )
         client.open(f"one.{function}")
         client.offer(b"a", b"b")
         client.alive(3, two)
-        assert [word.unheard for word in client.told(two) if isinstance(word, Ping)][-1] == named
+        assert [word.unheard for word in client.controls_sent_to(two) if isinstance(word, Ping)][-1] == named
 
 
 def test_hostile_records_do_not_break_a_client() -> None:
     """One peer appears under two server names. The first record and its messages are kept."""
     client = ready()
     client.offer(b"a")
-    client.post(InstanceUp(type(instance_of("x"))(server="two", peer=ONE, address="sim://x:1", functions=("f",))))
+    client.post(InstanceUp(published(server="two", peer=ONE, address="sim://x:1", functions=("f",))))
     client.forget()
     client.post(InstanceDown("two", ONE), InstanceUp(instance_of("one")))
     assert client.of(Deliver) == [] and client.of(Send) == []
@@ -604,4 +607,4 @@ def test_end_of_an_idle_job_is_repeated_by_a_heartbeat_before_the_connection_clo
     client.post(SourceEnded(1))
     client.forget()
     client.advance(1)
-    assert any(isinstance(sent, Ping) and 1 not in sent.open_jobs for sent in client.told(ONE))
+    assert any(isinstance(sent, Ping) and 1 not in sent.open_jobs for sent in client.controls_sent_to(ONE))

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from palm.core.effect import Send
 from palm.core.event import BatchReceived, ControlReceived, InstancesListed, InstanceUp
-from palm.core.message import Status, Welcome
+from palm.core.message import Has, Status, Welcome, WhoHas
 from palm.testing.harness import Item
 from tests.core.client_jobs import ONE, TWO, ready, report_lost, two_stages
 from tests.core.nodes import Client, batch_of, instance_of, peer_of
@@ -28,14 +26,20 @@ def test_at_most_once_message_is_never_resent() -> None:
 
 
 def test_unanswered_at_most_once_message_fails_after_a_bounded_time() -> None:
-    """It waits as long as three resends would take, or longer while instances have work."""
-    for seconds, in_flight in ((34.5, 0), (100, 1)):
+    """It waits as long as three resends would take, or longer while an instance confirms that it has the message."""
+    for seconds, in_flight, confirms in ((34.5, 0, False), (34.5, 1, False), (100, 1, True)):
         client = ready(at_most_once=True)
         client.offer(b"a")
-        client.alive(seconds, ONE, in_flight=in_flight)
+        answered = 0
+        for _ in range(round(seconds * 2)):
+            client.alive(0.5, ONE, in_flight=in_flight)
+            queries = sum(isinstance(control, WhoHas) for control in client.controls_sent_to(ONE))
+            if confirms and queries > answered:
+                client.post(ControlReceived(ONE, Has(7, 1, (0,))))
+                answered = queries
         assert client.delivered() == []
         client.alive(0.5, ONE, in_flight=in_flight)
-        assert client.delivered() == ([] if in_flight else [Item(0, b"", Status.UNKNOWN_FATE)])
+        assert client.delivered() == ([] if confirms else [Item(0, b"", Status.UNKNOWN_FATE)])
         assert len(client.sent()) == 1
 
 
@@ -46,7 +50,7 @@ def test_replaced_leaders_messages_are_resent_unless_at_most_once(
     """The silent leader may still answer."""
     client = Client()
     for index in range(2):
-        leader = replace(instance_of("one", index), kind="ButterflyServer", role="leader", term=5 + index)
+        leader = instance_of("one", index, kind="ButterflyServer", role="leader", term=5 + index)
         client.post(InstanceUp(leader), ControlReceived(leader.peer, Welcome(1)), InstancesListed("one"))
         if not index:
             client.open(at_most_once=at_most_once)

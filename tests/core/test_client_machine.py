@@ -25,7 +25,7 @@ from palm.core.event import (
     Offered,
     SourceEnded,
 )
-from palm.core.message import Batch, GiveBack, Header, Instance, Peer, Ping, Pong, Recall, Status, Welcome
+from palm.core.message import Batch, Done, Header, Instance, Peer, Ping, Pong, Recall, Status, Welcome
 from palm.core.overload import encode_overloaded
 from palm.testing.harness import items
 from tests.core.nodes import OTHER_CLIENT, Client, instance_of, latest_ping
@@ -99,14 +99,6 @@ class ClientMachine(RuleBasedStateMachine):
                 ended = self.ends[number]
                 assert all(below in ended for below in range(effect.batch.watermark)), "the watermark is too high"
                 self.sends.append(effect)
-            elif isinstance(effect, SendControl) and isinstance(effect.control, GiveBack):
-                _, number, sequences = effect.control
-                assert self.up[effect.peer] == "one" and list(self.up.values()).count("one") > 1, "unexpected recipient"
-                assert sequences and not self.ends[number].keys() & set(sequences), (
-                    "input was requested after the job ended"
-                )
-                has = {one for send in self.sends if send.peer == effect.peer for one in send.batch.sequences}
-                assert has.issuperset(sequences), "queried an instance that never had the message"
             elif isinstance(effect, Deliver):
                 assert effect.number not in self.over
                 statuses = effect.statuses or [0] * len(effect.sequences)
@@ -127,12 +119,19 @@ class ClientMachine(RuleBasedStateMachine):
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
-    @initialize(uses_fast_path=st.booleans(), running=st.sampled_from(CLUSTERS), key=KEYS, is_shed=st.booleans())
-    def begin(self, uses_fast_path: bool, running: tuple[str, ...], key: bytes, is_shed: bool) -> None:
+    @initialize(
+        uses_fast_path=st.booleans(),
+        running=st.sampled_from(CLUSTERS),
+        key=KEYS,
+        is_shed=st.booleans(),
+        strays=st.sampled_from([0, 3]),
+    )
+    def begin(self, uses_fast_path: bool, running: tuple[str, ...], key: bytes, is_shed: bool, strays: int) -> None:
         self.client.uses_fast_path = uses_fast_path
         for server in running:
             self.start(server)
         self.call_with_affinity(3, [key], is_shed)  # later, the client is rarely idle with several healthy instances
+        self.call_one_at_a_time(3, strays, has_strays=True)
 
     @rule(server=SERVERS)
     def instance_up(self, server: str) -> None:
@@ -141,7 +140,7 @@ class ClientMachine(RuleBasedStateMachine):
 
     def start(self, server: str) -> None:
         self.lives[server] += 1
-        instance = replace(instance_of(server, self.lives[server]), role="worker" if self.terms[server] else "")
+        instance = instance_of(server, self.lives[server], role="worker" if self.terms[server] else "")
         self.up[instance.peer], self.records[instance.peer] = server, instance
         self.post(InstanceUp(instance), ControlReceived(instance.peer, Welcome(1)))
 
@@ -241,6 +240,7 @@ class ClientMachine(RuleBasedStateMachine):
                 if peers:
                     reach("a key chose among instances")
                 header = send.batch.header.at_stage(2)
+                self.report_done(send, succeeded=not is_shed)
                 if not is_shed:
                     self.post(BatchReceived(send.peer, Batch(header, 0, [sequence], [b"r"])))
                     break
@@ -263,10 +263,16 @@ class ClientMachine(RuleBasedStateMachine):
             for send in self.sends[before:]:
                 if has_strays:
                     self.receive_strays(send)
+                self.report_done(send, succeeded=True)
                 sequences = list(send.batch.sequences)
                 answers = Batch(send.batch.header.at_stage(2), 0, sequences, [b"r"] * len(sequences))
                 self.post(BatchReceived(send.peer, answers))
             self.take_outcomes(number, 1)
+
+    def report_done(self, send: Send, *, succeeded: bool) -> None:
+        """Have the first stage report that it no longer holds these messages."""
+        count = len(send.batch)
+        self.post(ControlReceived(send.peer, Done(send.batch.header.flow, count, count if succeeded else 0)))
 
     def receive_strays(self, send: Send) -> None:
         """A result ends no message unless it is for exactly that job, of this incarnation of this client."""
@@ -458,19 +464,18 @@ class WaitingMachine(RuleBasedStateMachine):
     """Calls with affinity keys to three instances, which other clients use too. Calls take any time."""
 
     @initialize(
-        has_flow_control=st.booleans(),
         uses_fast_path=st.booleans(),
         quick_calls=st.lists(KEYS, max_size=6),
         ahead=st.sampled_from([1, 4, 0]),
     )
-    def begin(self, has_flow_control: bool, uses_fast_path: bool, quick_calls: list[bytes], ahead: int) -> None:
-        self.client, self.has_flow_control = Client(), has_flow_control
+    def begin(self, uses_fast_path: bool, quick_calls: list[bytes], ahead: int) -> None:
+        self.client = Client()
         self.client.uses_fast_path = uses_fast_path
         self.workers: dict[Peer, Worker] = {}
         self.waiting_by_key: set[int] = set()
         """The calls that were sent at once, with a key that is not hot, and have not been returned."""
         for index in range(3):
-            instance = replace(instance_of("one", index), slots=(1, 1) if has_flow_control else None)
+            instance = instance_of("one", index, slots=(1, 1))
             self.workers[instance.peer] = Worker()
             self.client.welcoming |= {instance.peer}
             self.client.post(InstanceUp(instance), InstancesListed("one"))
@@ -523,12 +528,12 @@ class WaitingMachine(RuleBasedStateMachine):
 
     @rule(key=KEYS)
     def call(self, key: bytes) -> None:
-        """A call does not join a queue that is known to be slow, or that it could not leave again."""
+        """A call does not join a queue that is known to be slow."""
         now, before = self.client.now, {peer: len(worker.queue) for peer, worker in self.workers.items()}
         slow = [
             peer
             for peer, worker in self.workers.items()
-            if any(worker.queue) and (not self.has_flow_control or now - worker.answered_at >= MAX_WAIT_NS)
+            if any(worker.queue) and now - worker.answered_at >= MAX_WAIT_NS
         ]
         has_idle = self.idle_since() is not None
         node = self.client.node
@@ -572,7 +577,7 @@ class WaitingMachine(RuleBasedStateMachine):
     def check_waits(self) -> None:
         """Beside an idle instance, a call that follows its key leaves a queue that has not moved for 100 ms."""
         idle_since = self.idle_since()
-        if idle_since is None or not self.has_flow_control:
+        if idle_since is None:
             return
         for worker in self.workers.values():
             waiting = {call.sequences[0] for call in worker.queue[1:] if call} & self.waiting_by_key

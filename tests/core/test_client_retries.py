@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.client.resending import MAX_ATTEMPTS
-from palm.core.delivery.quarantine import MAX_DEATHS, MAX_SUSPECTS
+from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS, MAX_DEATHS, MAX_SUSPECTS
 from palm.core.effect import Send
 from palm.core.event import Bounced, Cancelled, ControlReceived, InstancesListed, InstanceUp
 from palm.core.ledger import Ledger
@@ -49,9 +49,9 @@ def test_message_that_an_instance_holds_is_not_resent() -> None:
     client = ready()
     client.offer(b"waits", b"lost")
     for _ in range(160):
-        asked = len(client.told(ONE))
+        asked = len(client.controls_sent_to(ONE))
         client.alive(0.5, ONE)
-        if any(isinstance(said, WhoHas) for said in client.told(ONE)[asked:]):
+        if any(isinstance(said, WhoHas) for said in client.controls_sent_to(ONE)[asked:]):
             client.post(ControlReceived(ONE, Has(7, 1, (0,))))
     assert [item.sequence for item in client.sent()] == [0, 1, 1, 1, 1, 1, 1]
     times = [(step.now - BEGIN) / S for step in client.steps for one in step.effects if isinstance(one, Send)]
@@ -177,7 +177,7 @@ def test_client_repeats_its_hello_if_the_server_has_forgotten_it() -> None:
     """The messages follow."""
     client = ready()
     client.post(ControlReceived(ONE, Refused("STRANGER", "")))
-    assert [type(word).__name__ for word in client.told(ONE)] == ["Hello"]
+    assert [type(word).__name__ for word in client.controls_sent_to(ONE)] == ["Hello"]
 
 
 # -- loss -------------------------------------------------------------------------------------------------------------
@@ -311,6 +311,8 @@ def test_message_that_kills_three_instances_is_dead_lettered_and_others_are_deli
         here = client.up("one", index)
         while has := [item for item in client.sent_to(here) if item.sequence in client.node.jobs[1].open_messages]:
             if any(item.payload == b"poison" for item in has):
+                if deaths >= ISOLATE_AT_DEATHS:
+                    client.post(ControlReceived(here, Has(7, 1, (1,), alone=True)))
                 client.down("one", index)
                 deaths += 1
                 break
@@ -430,12 +432,10 @@ def test_timeout_resends_what_a_drained_first_stage_did_not_forward() -> None:
 def test_messages_of_a_former_leader_are_resent_when_it_leaves() -> None:
     """Its record says worker by then."""
     client = Client()
-    client.post(
-        InstanceUp(replace(instance_of("one"), role="alone")), ControlReceived(ONE, Welcome(1)), InstancesListed("one")
-    )
+    client.post(InstanceUp(instance_of("one", role="alone")), ControlReceived(ONE, Welcome(1)), InstancesListed("one"))
     client.open()
     client.offer(b"a")
-    client.post(InstanceUp(replace(instance_of("one"), role="worker")))
+    client.post(InstanceUp(instance_of("one", role="worker")))
     client.down("one")
     client.forget()
     client.up("one", 1)
@@ -446,14 +446,14 @@ def test_messages_are_resent_when_a_later_stages_silent_leader_is_replaced() -> 
     """Earlier stages may still reach it. Other jobs are unaffected."""
     client = Client()
     client.up("one")
-    client.post(InstanceUp(replace(instance_of("two"), role="leader", term=3)), InstancesListed("two"))
+    client.post(InstanceUp(instance_of("two", role="leader", term=3)), InstancesListed("two"))
     client.open("one.f")
     client.open(["one.f", "two.g"], number=2)
     client.offer(b"a")
     client.offer(b"b", number=2)
     client.alive(3, ONE)
     client.forget()
-    client.post(InstanceUp(replace(instance_of("two", 1), role="leader", term=5)))
+    client.post(InstanceUp(instance_of("two", 1, role="leader", term=5)))
     assert client.sent_to(ONE) == [Item(0, b"b", 0, 2)]
 
 
@@ -463,13 +463,13 @@ def test_message_moved_from_a_silent_instance_counts_its_death(why: str) -> None
     client = Client()
     client.up("one")
     if why == "another leads":
-        client.post(InstanceUp(replace(instance_of("one"), role="alone", term=3)))
+        client.post(InstanceUp(instance_of("one", role="alone", term=3)))
     client.open("one.f")
     client.offer(b"a")
     client.alive(2)
     client.up("one", 1)
     if why == "another leads":
-        client.post(InstanceUp(replace(instance_of("one", 1), role="leader", term=5)))
+        client.post(InstanceUp(instance_of("one", 1, role="leader", term=5)))
     else:
         client.alive(6, peer_of("one", 1))
     assert client.sent_to(peer_of("one", 1)) == [Item(0, b"a", 0, 2)]
@@ -544,7 +544,11 @@ def test_who_has_queries_are_split_into_several_messages(monkeypatch: pytest.Mon
     client = ready()
     client.offer(*[b"x"] * 5)
     client.alive(4, ONE)
-    assert [word.sequences for word in client.told(ONE) if isinstance(word, WhoHas)] == [(0, 1), (2, 3), (4,)]
+    assert [word.sequences for word in client.controls_sent_to(ONE) if isinstance(word, WhoHas)] == [
+        (0, 1),
+        (2, 3),
+        (4,),
+    ]
 
 
 def test_waiting_message_that_is_reported_lost_is_sent_once() -> None:
@@ -606,7 +610,7 @@ def test_requests_to_a_silent_primary_are_resent_to_the_next_one() -> None:
     client = Client()
     for index in range(2):
         client.forget()
-        keeper = replace(instance_of("one", index), role="keeper", term=5 + index)
+        keeper = instance_of("one", index, role="keeper", term=5 + index)
         client.post(InstanceUp(keeper), ControlReceived(keeper.peer, Welcome(1)), InstancesListed("one"))
         if not index:
             client.open("one._store")
@@ -641,6 +645,8 @@ def test_message_that_kills_three_later_stage_instances_is_dead_lettered_with_th
             client.answer(*under_way, peer=TWO)
             under_way = [item.sequence for item in client.sent()]
             client.forget()
+        if instance == ISOLATE_AT_DEATHS:
+            client.post(ControlReceived(client.up("two", instance), Has(7, 1, (7,), alone=True)))
         report_lost(client, *under_way, instance=instance)
     for _ in range(40):
         client.answer(*[item.sequence for item in client.sent()], peer=TWO)

@@ -7,7 +7,7 @@ import pytest
 from palm.core.client.lifecycle import MAX_WINDOWS_AHEAD
 from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
 from palm.core.effect import Demand, Send
-from palm.core.event import Consumed, ControlReceived, JobSpec, Offered, Opened, SourceEnded
+from palm.core.event import Consumed, ControlReceived, InstanceDown, JobSpec, Offered, Opened, SourceEnded
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Pong, Status
 from palm.core.route import parse_route
@@ -189,6 +189,7 @@ def test_jobs_on_one_route_share_the_send_window() -> None:
     """They take turns, and a job on another route does not wait."""
     client = Client()
     client.up("one"), client.up("two")
+    client.warm_up()
     for number in range(1, 31):
         client.open(number=number, window=1_000)
         client.offer(b"x", number=number)
@@ -290,9 +291,12 @@ def test_draining_later_stage_does_not_cause_a_busy_loop() -> None:
     assert client.sent_to(ONE) == [Item(0, b"a")]
 
 
+@pytest.mark.parametrize("has_exited", [False, True])
 @pytest.mark.parametrize("at_most_once", [False, True])
-def test_second_visit_to_a_server_counts_as_a_later_stage(at_most_once: bool) -> None:
-    """The client pauses, and does not rerun an at-most-once first stage."""
+def test_second_visit_to_a_server_counts_as_a_later_stage(at_most_once: bool, has_exited: bool) -> None:
+    """The client pauses, and then resends to the draining instance, which has cached the first stage's result. If that
+    instance has exited, an at-most-once first stage is not rerun.
+    """
     client = Client()
     client.up("one", 0), client.up("one", 1), client.up("two")
     client.open(["one.f", "two.g", "one.f"], at_most_once=at_most_once)
@@ -300,8 +304,12 @@ def test_second_visit_to_a_server_counts_as_a_later_stage(at_most_once: bool) ->
     [send] = client.of(Send)
     client.answer(0, peer=send.peer, statuses=[Status.AWAY], payloads=[b"one.f"])
     assert len(client.sent()) == 1
+    if has_exited:
+        client.post(InstanceDown("one", send.peer))
     client.advance(0.05)
-    if at_most_once:
+    if not has_exited:
+        assert [again.peer for again in client.of(Send)] == [send.peer] * 2 and client.delivered() == []
+    elif at_most_once:
         assert len(client.sent()) == 1 and client.delivered() == [Item(0, b"", Status.UNKNOWN_FATE)]
     else:
         assert len(client.sent()) == 2 and client.of(Send)[1].peer != send.peer

@@ -17,6 +17,7 @@ from palm.core.parallel.dispatch import Dispatch
 from palm.core.parallel.unit_table import MAX_UNIT_MESSAGES
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
+from palm.core.scheduling.send_window import TARGET_NS
 from tests.core.nodes import FIRST as ROUTE
 from tests.core.nodes import JOB, batch_of
 from tests.support.examples import ALL
@@ -89,7 +90,8 @@ def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
     for number in range(times):
         worker = Peer(f"worker-{number}-0000000000")
         dispatch.set_credit(worker, 100)
-        dispatch.assign(0)
+        for now in (0, TARGET_NS):  # at first, a new worker gets only a few
+            dispatch.assign(now)
         dispatch.remove_worker(worker, died=True)
 
 
@@ -250,8 +252,10 @@ def test_least_loaded_worker_is_served_first():
 
 def test_large_batch_is_split_into_several_units():
     dispatch = dispatch_with(a=2 * MAX_UNIT_MESSAGES)
+    dispatch.table.add(0, batch_of(MAX_UNIT_MESSAGES + 9), None)
+    dispatch.assign(0)  # at first, a new worker gets only a few
     dispatch.table.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
-    assert [len(unit.messages.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
+    assert [len(unit.messages.sequences) for _, unit in dispatch.assign(TARGET_NS)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
 def test_resent_message_is_repeated_to_the_same_worker():

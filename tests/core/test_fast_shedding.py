@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from palm.core.effect import Invoke
 from palm.core.event import BatchReceived, ControlReceived, Finished
-from palm.core.message import Header, Hello
+from palm.core.message import Header
 from palm.core.server.node import ServerNode
 from palm.testing.harness import NS
-from tests.core.nodes import BEGIN, CLIENT, FIRST, JOB, FastPathHarness, batch_of, peer_of
+from tests.core.nodes import BEGIN, CLIENT, FIRST, JOB, FastPathHarness, batch_of, hello_to, peer_of
 from tests.support.rare_states import reach
 
 
@@ -23,7 +23,7 @@ def is_accepted(uses_fast_path: bool, backlog: int, remaining_s: int, overtime_s
         Header(JOB, FIRST, 0, effective_priority=1, overtime_s=overtime_s),
     )
     server.uses_fast_path = uses_fast_path
-    server.post(ControlReceived(CLIENT, Hello(1, peer_of("one"), "palm", "x")))
+    server.post(ControlReceived(CLIENT, hello_to(peer_of("one"))))
     server.post(BatchReceived(CLIENT, batch_of(*range(backlog), header=header)))
     [invoke] = server.of(Invoke)
     for sequence in range(10):

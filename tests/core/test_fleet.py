@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import cProfile
-from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -109,7 +108,7 @@ def test_overdue_message_is_asked_for_wherever_it_was_sent() -> None:
     first = holder()
     client.answer(0, peer=first, statuses=[Status.BUSY], payloads=[b""])
     client.alive(4.5, *peers)
-    asked = {peer for peer in peers if any(isinstance(control, WhoHas) for control in client.told(peer))}
+    asked = {peer for peer in peers if any(isinstance(control, WhoHas) for control in client.controls_sent_to(peer))}
     client.post(ControlReceived(first, Has(7, 1, (0,))))
     client.alive(2, *peers)
 
@@ -119,7 +118,7 @@ def test_overdue_message_is_asked_for_wherever_it_was_sent() -> None:
 
 def test_filter_of_serving_instances_agrees_with_each_link() -> None:
     refusals, pongs = (None, Refused("VERSION", "")), (None, Pong(1), Pong(1, unable=("f",)))
-    records: list[Instance] = [replace(instance_of("one"), role=role) for role in ("", "worker", "leader")]
+    records: list[Instance] = [instance_of("one", role=role) for role in ("", "worker", "leader")]
     for record, name, *state in product(records, ("f", "other", *BUILT_IN), refusals, pongs, *[(False, True)] * 3):
         link = Link(record, BEGIN)
         link.refused, link.pong, link.suspected, link.draining, link.superseded = state

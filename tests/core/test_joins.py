@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from zlib import crc32
 
 import pytest
@@ -46,7 +45,7 @@ def test_the_choice_of_a_sink_instance_is_that_of_every_release() -> None:
 def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
     """A zip is allowed there."""
     for join, stage, wrong in (("order", 1, True), ("order", 4, False), ("zip", 1, False)):
-        declared = replace(instance_of("two"), join=join)
+        declared = instance_of("two", join=join)
         for text in (denial_reason(join, Header(JOB, FORK, stage)), branch_mismatch(FORK, stage, declared)):  # type: ignore[arg-type]
             assert ("is inside a branch" in text) == wrong
 
@@ -65,7 +64,7 @@ def test_branches_must_match_the_functions_declared_outputs(
     outputs: dict[str, tuple[str, ...]], expected_text: str
 ) -> None:
     """A result for any other name would be lost."""
-    declared = replace(instance_of("one"), outputs=tuple(outputs.items()))
+    declared = instance_of("one", outputs=tuple(outputs.items()))
     text = branch_mismatch(FORK, 0, declared)
     assert expected_text in text and bool(text) == bool(expected_text)
     assert branch_mismatch(FORK, 4, declared) == "", "nothing branches there"

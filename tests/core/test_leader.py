@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.effect import Invoke, Send
-from palm.core.message import Death, Header, Peer, Pull, Status
+from palm.core.message import Death, Direction, Header, Peer, Pull, Status
 from palm.core.parallel.leader import (
     REPEAT_AFTER_NS,
     SUSPECT_WORKER_WAIT_NS,
@@ -15,7 +15,7 @@ from palm.core.parallel.leader import (
 )
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, StepDownPolicy
-from tests.core.nodes import BEGIN, FIRST, JOB, batch_of, peer_of
+from tests.core.nodes import BEGIN, FIRST, HEADER, JOB, batch_of, peer_of
 
 ME, WORKER, OTHER = peer_of("one"), peer_of("one", 1), peer_of("one", 2)
 
@@ -27,6 +27,10 @@ def leading(*, expects_worker: bool = False, deaths: tuple[Death, ...] = ()) -> 
     batch.deaths = deaths
     lead.enqueue(Invoke(0, batch, None), 0)
     return lead
+
+
+def pull(lead: LeaderState, worker: Peer, request: Pull, now: int) -> None:
+    lead.on_pull(worker, request, now)
 
 
 def assigned_workers(lead: LeaderState, now: int) -> list[Peer]:
@@ -48,7 +52,7 @@ def test_silent_worker_is_paused_and_then_lost_after_a_lease() -> None:
     """It gets work again as soon as it responds."""
     for late, expected in ((0, [WORKER]), (1, [])):
         lead = leading()
-        lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+        pull(lead, WORKER, Pull(5, 4), BEGIN)
         lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS), lead.tick(BEGIN + 2 * HEARTBEAT_INTERVAL_NS)
         assert assigned_workers(lead, BEGIN + SUSPECT_AFTER_NS + late) == expected
     assert lead.silent_workers(BEGIN + WORKER_LOST_AFTER_NS) == [] and lead.silent_workers(
@@ -65,7 +69,7 @@ def test_leaders_own_pause_does_not_count_as_worker_silence() -> None:
         (HEARTBEAT_INTERVAL_NS + 1, BEGIN + HEARTBEAT_INTERVAL_NS + 1),
     ):
         lead = leading()
-        lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+        pull(lead, WORKER, Pull(5, 4), BEGIN)
         lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS + slept)
         assert lead.silent_workers(heard_at + WORKER_LOST_AFTER_NS) == [] and lead.silent_workers(
             heard_at + WORKER_LOST_AFTER_NS + 1
@@ -80,21 +84,24 @@ def test_recently_responsive_worker_leaves_no_suspects() -> None:
         (2 * HEARTBEAT_INTERVAL_NS + 1, False, [(JOB, 0)]),
     ):
         lead = leading()
-        lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+        pull(lead, WORKER, Pull(5, 4), BEGIN)
         assert assigned_workers(lead, BEGIN) == [WORKER]
         assert lead.remove_worker(WORKER, BEGIN + silent, died=True, proven=proven)[1] == marked
 
 
 @pytest.mark.parametrize("others", [[], [OTHER]])
 def test_messages_of_a_worker_that_cannot_run_functions_are_reassigned(others: list[Peer]) -> None:
-    """They go to the leader if there is no other worker. At-most-once messages stay."""
+    """The worker hands them back, and they go to the leader if there is no other worker. Those that it keeps stay."""
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, header=Header(JOB, FIRST, 0, at_most_once=True)), None), 0)
-    lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+    pull(lead, WORKER, Pull(5, 4), BEGIN)
     assert assigned_workers(lead, BEGIN) == [WORKER, WORKER]
     for other in others:
-        lead.on_pull(other, Pull(5, 4), BEGIN)
-    lead.on_pull(WORKER, Pull(5, 0, unable=True), BEGIN)
+        pull(lead, other, Pull(5, 4), BEGIN)
+    pull(lead, WORKER, Pull(5, 0, unable=True), BEGIN)
+    assert assigned_workers(lead, BEGIN) == [], "they may be running"
+    returned = batch_of(0, header=HEADER.with_direction(Direction.FROM_WORKER, 5), statuses=[Status.BUSY])
+    assert lead.on_answers(WORKER, returned, BEGIN) == []
     assert assigned_workers(lead, BEGIN) == (others or [ME])
     assert lead.dispatch.workers[WORKER].unfinished == 1 and lead.role == ("leader" if others else "alone")
     lead.enqueue(Invoke(2, batch_of(2), None), 0)
@@ -104,7 +111,7 @@ def test_messages_of_a_worker_that_cannot_run_functions_are_reassigned(others: l
 def test_leader_that_gets_a_worker_finishes_its_messages_and_starts_no_more() -> None:
     lead = leading()
     assert assigned_workers(lead, BEGIN) == [ME]
-    lead.on_pull(WORKER, Pull(5, 1), BEGIN)
+    pull(lead, WORKER, Pull(5, 1), BEGIN)
     lead.set_own_credit(8)
     for sequence in (1, 2):
         lead.enqueue(Invoke(sequence, batch_of(sequence), None), 0)
@@ -113,11 +120,11 @@ def test_leader_that_gets_a_worker_finishes_its_messages_and_starts_no_more() ->
 
 def test_bounced_message_goes_to_another_worker_at_once() -> None:
     lead = leading()
-    lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+    pull(lead, WORKER, Pull(5, 4), BEGIN)
     [[send], _] = lead.assign_queued(BEGIN)
     assert isinstance(send, Send)
     lead.on_undelivered(send.peer, send.batch, BEGIN + 1)
-    lead.on_pull(OTHER, Pull(5, 4), BEGIN + 1)
+    pull(lead, OTHER, Pull(5, 4), BEGIN + 1)
     assert assigned_workers(lead, BEGIN + 1) == [OTHER]
     assert lead.remove_worker(WORKER, BEGIN + 1, died=False) == ([], []), "the worker held no messages"
 
@@ -133,7 +140,7 @@ def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
     """The client is told that it may have run."""
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None), 0)
-    lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+    pull(lead, WORKER, Pull(5, 4), BEGIN)
     assigned_workers(lead, BEGIN)
     [ended], _ = lead.remove_worker(WORKER, BEGIN, died=True)
     assert (ended.invoke_id, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
@@ -142,11 +149,11 @@ def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
 def test_idle_worker_is_freed_of_cancelled_messages() -> None:
     """Recently assigned ones may still be in transit."""
     lead = leading()
-    lead.on_pull(WORKER, Pull(5, 4), BEGIN)
+    pull(lead, WORKER, Pull(5, 4), BEGIN)
     assert assigned_workers(lead, BEGIN) == [WORKER]
     lead.cancel(JOB, {0})
     for late, has in ((0, 1), (1, 0)):
-        lead.on_pull(WORKER, Pull(5, 4), BEGIN + REPEAT_AFTER_NS + late)
+        pull(lead, WORKER, Pull(5, 4), BEGIN + REPEAT_AFTER_NS + late)
         assert lead.dispatch.workers[WORKER].unfinished == has
 
 

@@ -16,6 +16,8 @@ from palm.core.kinds import ScatterPolicy
 from palm.core.message import Direction, Header, JobId, Over, Ping, Split, Status
 from palm.core.node import Node
 from palm.core.route import parse_route
+from palm.core.server.done_reports import REPORT_INTERVAL_NS
+from palm.testing.harness import NS
 from tests.core.butterfly_instance import WORKER, ButterflyHarness
 from tests.core.invocations import finished
 from tests.core.nodes import BOTH, CLIENT, JOB, Client, Server, peer_of, upper
@@ -96,9 +98,11 @@ def test_sink_keeps_nothing_of_ended_jobs(join: str) -> None:
         sink.header = Header(JOB._replace(number=number), sink.header.route, 1)
         sink.receive(divide(1, 0, 9, 2)[0])
         sink.post(ControlReceived(CLIENT, Over(JOB.incarnation, number)))
+        sink.advance(REPORT_INTERVAL_NS / NS)  # until then, it may hold back a `Done`
 
     def message(number: int) -> None:
         sink.receive(divide(number, 0, 9, 2)[0], watermark=number)
+        sink.advance(REPORT_INTERVAL_NS / NS)
 
     assert grows(sink.node, job) == 0
     sink.header = Header(JOB._replace(number=99), sink.header.route, 1)

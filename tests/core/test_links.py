@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from palm.core.effect import Dial, HangUp, SendControl
-from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refused, Welcome
+from palm.core.message import Header, Ping, Pong, Refused, Welcome
 from palm.core.peers.link import FAST_ARRIVAL_NS, IN_TRANSIT_BYTES, MAX_IDLE_WINDOWS, SLOW_ARRIVAL_NS
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS, Links
 from palm.core.route import parse_route
-from tests.core.nodes import JOB, instance_of, peer_of
+from tests.core.nodes import JOB, hello_to, instance_of, peer_of
 
 ONE, TWO = peer_of("one"), peer_of("two")
 
@@ -38,7 +38,7 @@ def heartbeat_times(links: Links, until: int, *, heard: tuple[str, ...] = ()) ->
 
 def test_route_with_an_ordered_sink_is_recognized() -> None:
     links = links_to("one")
-    links.add(replace(instance_of("two"), join="order"), 0)
+    links.add(instance_of("two", join="order"), 0)
     assert [links.has_ordered_sink(parse_route(route)) for route in (["one.f"], ["one.f", "two.g"])] == [False, True]
 
 
@@ -47,14 +47,14 @@ def test_instance_is_dialed_and_greeted_by_its_peer_id() -> None:
     links = Links(cluster="palm", name="me")
     assert links.add(instance_of("one"), 0) == [
         Dial(ONE, instance_of("one").address),
-        SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me", paced=True)),
+        SendControl(ONE, hello_to(ONE, server="me")),
     ]
-    assert links.add(replace(instance_of("one"), role="keeper", term=7), 5) == []
-    moved = replace(instance_of("one"), address="sim://elsewhere:1")
+    assert links.add(instance_of("one", role="keeper", term=7), 5) == []
+    moved = instance_of("one", address="sim://elsewhere:1")
     assert links.add(moved, 6) == [Dial(ONE, moved.address)]
     links.remove(ONE, "one")
     next_one = instance_of("one", 2)
-    hello = Hello(PROTOCOL_VERSION, next_one.peer, "palm", "me", 7, paced=True)
+    hello = hello_to(next_one.peer, server="me", term=7)
     assert links.add(next_one, 7)[1] == SendControl(next_one.peer, hello), "the peer may not know that term"
 
 
@@ -130,9 +130,7 @@ def test_stranger_reply_repeats_the_hello_and_other_refusals_are_kept() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    assert links.on_control(ONE, Refused("STRANGER", "")) == [
-        SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me", paced=True))
-    ]
+    assert links.on_control(ONE, Refused("STRANGER", "")) == [SendControl(ONE, hello_to(ONE, server="me"))]
     assert link.usable
     assert links.on_control(ONE, Refused("NOT_ME", "somebody else")) == []
     assert not link.usable and link.refused is not None and link.refused.text == "somebody else"
@@ -164,7 +162,7 @@ def test_one_peer_belongs_to_one_server() -> None:
 def test_awaited_silent_leader_is_reported_to_its_responsive_siblings() -> None:
     """No other peer is told, and no other leader is reported."""
     links = Links(cluster="palm", name="me")
-    leader = replace(instance_of("one"), role="leader", term=9)
+    leader = instance_of("one", role="leader", term=9)
     others = instance_of("one", 1), instance_of("two")
     for instance in (leader, *others):
         links.add(instance, 0)
@@ -180,7 +178,7 @@ def test_silent_leader_is_reported_as_replaced_once() -> None:
     """A store primary does not count as a leader."""
     links = links_to("one")
     heartbeat_times(links, 5 * HEARTBEAT_INTERVAL_NS)
-    next = replace(instance_of("one", 1), role="leader", term=9)
+    next = instance_of("one", 1, role="leader", term=9)
     assert links.leaders_replaced_by(replace(next, role="keeper")) == []
     assert [link.instance.peer for link in links.leaders_replaced_by(next)] == [ONE]
     links.add(next, 5 * HEARTBEAT_INTERVAL_NS)

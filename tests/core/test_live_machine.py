@@ -41,11 +41,12 @@ from palm.core.event import (
 from palm.core.live.limits import BYTES_PER_RESULT, MAX_WINDOW_BYTES, MAX_WINDOW_RESULTS, first_window
 from palm.core.live.receiver import LiveReceiver
 from palm.core.live.sender import LiveSender
-from palm.core.message import Instance, JobId, Peer, Status
+from palm.core.message import JobId, Peer, Status
 from palm.core.route import Stage
 from palm.core.server.live_streams import MAX_IN_TRANSIT_BYTES
 from palm.core.server.node import ServerNode
 from palm.wire.fold import TABLE_CODEC
+from tests.core.nodes import published
 from tests.support.examples import ALL
 from tests.support.rare_states import reach
 
@@ -108,8 +109,8 @@ class LiveStreamsModel(RuleBasedStateMachine):
         self.is_stopping = self.ignores_first_limit = False
         self.limit_bytes = 0
         names = ("prices",)
-        features = {"once": names, "live": names, "slots": (0,), "confirms_parts": True}
-        record = Instance(server="feed", peer=SERVER, address="sim://feed:1", functions=names, **features)
+        features = {"once": names, "live": names, "slots": (0,)}
+        record = published(server="feed", peer=SERVER, address="sim://feed:1", functions=names, **features)
         self.post(CLIENT, InstanceUp(record))
         self.post(CLIENT, InstancesListed("feed"))
 
@@ -160,7 +161,7 @@ class LiveStreamsModel(RuleBasedStateMachine):
     def arrive(self, sender: Peer, frame: Send | SendControl) -> None:
         if isinstance(frame, Send):
             batch = copy(frame.batch)
-            if self.ignores_first_limit:  # as an instance of 0.11.0 does
+            if self.ignores_first_limit:
                 batch.header = replace(batch.header, live_window_bytes=0)
             self.post(frame.peer, BatchReceived(sender, batch))
             return

@@ -7,7 +7,7 @@ import pytest
 from palm.core.delivery.parts import Part, divide
 from palm.core.effect import Effect, Invoke, Send
 from palm.core.event import BatchReceived, ControlReceived, Event, Finished, Tick
-from palm.core.message import Header, Pong, Split, Status, TaskKind
+from palm.core.message import Done, Header, Pong, Split, Status, TaskKind
 from palm.core.parallel.dispatch import Dispatch
 from palm.core.route import parse_route
 from palm.core.server.spread import CHUNK_RESULTS, targets_of
@@ -61,19 +61,19 @@ def test_results_wait_for_room_at_the_next_stage() -> None:
     server.expect("two")
     two = server.up("two")
     server.up("two", 1, functions=("f",))  # it has room, but lacks the function
+    server.warm_up(two)
     server.receive(0, header=Header(JOB, BOTH, 0), remaining=NS)
     [invoke] = server.of(Invoke)
     split = _empty_results(4 * CHUNK_RESULTS)
     server.post(Finished(invoke.invoke_id, [0], [split], [Status.MANY]))
-    before = latest_ping(server, two)
     server.advance(0.05)
     assert len(server.sent_to(two)) == 2 * CHUNK_RESULTS
-    assert latest_ping(server, two) > before, "it is asked how much it has, and not only with each heartbeat"
-    server.post(ControlReceived(two, Pong(latest_ping(server, two))))
+    flow = server.of(Send)[0].batch.header.flow
+    server.post(ControlReceived(two, Done(flow, 2 * CHUNK_RESULTS, succeeded=2 * CHUNK_RESULTS)))
     server.advance(1)
     assert len(server.sent_to(two)) == 4 * CHUNK_RESULTS
     left = [send.batch.remaining for send in server.of(Send)]
-    assert left == [NS, NS, NS * 9 // 10, NS * 9 // 10]
+    assert left == [NS, NS, NS * 95 // 100, NS * 95 // 100]
 
 
 def test_results_for_the_caller_do_not_wait_for_another_jobs_next_stage() -> None:
@@ -91,6 +91,7 @@ def test_blocked_chunk_may_include_results_for_the_caller() -> None:
     server = Server(max_in_flight=CHUNK_RESULTS)
     server.expect("two")
     two = server.up("two")
+    server.warm_up(two)
     server.post(ControlReceived(two, Pong(1, in_flight=CHUNK_RESULTS)))
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))
     [invoke] = server.of(Invoke)
@@ -172,6 +173,7 @@ def test_small_groups_of_waiting_results_are_sent_a_chunk_at_a_time() -> None:
     server = Server(max_in_flight=4 * CHUNK_RESULTS)
     server.expect("two")
     two = server.up("two")
+    server.warm_up(two)
     server.post(ControlReceived(two, Pong(1, in_flight=4 * CHUNK_RESULTS)))
     server.receive(*range(4), header=Header(JOB, BOTH, 0))
     [invoke] = server.of(Invoke)

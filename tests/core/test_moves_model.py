@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 
 import pytest
@@ -39,7 +39,6 @@ WAIT_NS = 400_000_000
 class Worker:
     """An instance with one slot, which is running the first entry of `queue`. None is another client's call."""
 
-    is_old: bool
     queue: list[Batch | None] = field(default_factory=list)
     hints: SlotHints = field(default_factory=SlotHints)
 
@@ -47,7 +46,7 @@ class Worker:
 class World:
     """A real client, whose workers answer only the recalls of single calls. Their frames wait in `in_transit`."""
 
-    def __init__(self, size: int, *, old: int = 0, at_most_once: bool = True, wait_ns: int = WAIT_NS) -> None:
+    def __init__(self, size: int, *, at_most_once: bool = True, wait_ns: int = WAIT_NS) -> None:
         self.wait_ns = wait_ns
         self.client = Client()
         self.workers: dict[Peer, Worker] = {}
@@ -55,8 +54,8 @@ class World:
         self.runs, self.sends = Counter[int](), Counter[int]()
         self.keyed: list[bool] = []
         for index in range(size):
-            instance = replace(instance_of("one", index), slots=(1, 1), offers_slots=index >= old)
-            self.workers[instance.peer] = Worker(is_old=index < old, queue=[None])
+            instance = instance_of("one", index, slots=(1, 1))
+            self.workers[instance.peer] = Worker(queue=[None])
             self.post(InstanceUp(instance))
         self.post(InstancesListed("one"))
         route = parse_route("one.f")
@@ -79,13 +78,12 @@ class World:
                 case SendControl(peer, Ping() as ping):
                     self.post(ControlReceived(peer, Pong(ping.number)))
                 case SendControl(peer, WatchSlots() as request):
-                    assert not self.workers[peer].is_old, "an earlier release got a hint"
                     self.workers[peer].hints.watch(CLIENT, request)
                 case SendControl(peer, Recall(number=1, sequence=sequence)):
                     self.recall(peer, sequence)
         for peer, worker in self.workers.items():
             calls = {CallId(CLIENT, 1, call.sequences[0]): place > 0 for place, call in enumerate(worker.queue) if call}
-            hints = worker.hints.report({} if worker.is_old else calls, self.wait_ns)
+            hints = worker.hints.report(calls, self.wait_ns)
             hints += worker.hints.offer(int(not worker.queue), self.client.now)
             self.in_transit += [ControlReceived(peer, due.hint) for due in hints]
 
@@ -93,7 +91,6 @@ class World:
         [sequence] = call.sequences
         assert not self.holders(sequence) and not self.runs[sequence], "a call is in two places"
         assert without_moves(call).attempts is None and not without_moves(call).metadata, "a move is visible"
-        assert not (self.workers[peer].is_old and call.attempts), "an earlier release counts a move as an attempt"
         self.sends[sequence] += 1
         assert self.sends[sequence] <= (1 if self.keyed[sequence] else 1 + MAX_MOVES)
         if call.header.at_most_once:
@@ -152,7 +149,7 @@ class World:
 def test_call_is_in_one_place_and_runs_once_whatever_happens_to_the_hints() -> None:
     for seed in thinned(range(150)):
         random = Random(seed)
-        world = World(random.randint(2, 7), old=random.randint(0, 1), at_most_once=random.random() < 0.5)
+        world = World(random.randint(2, 7), at_most_once=random.random() < 0.5)
         world.client.uses_fast_path = random.random() < 0.5
         for _ in range(150):
             peer, roll = random.choice(list(world.workers)), random.random()
@@ -207,20 +204,20 @@ def test_search_asks_few_instances_of_a_large_server(wait_ns: int, asked: int) -
 
 
 @pytest.mark.parametrize("at_most_once", [False, True])
-def test_earlier_release_sees_first_attempt_if_target_leaves_during_a_move(at_most_once: bool) -> None:
+def test_call_reaches_another_instance_if_its_target_leaves_during_a_move(at_most_once: bool) -> None:
     world = World(2, at_most_once=at_most_once)
     world.call()
-    old = replace(instance_of("one", 2), slots=(1, 1), offers_slots=False)
+    other = instance_of("one", 2, slots=(1, 1))
     [target] = set(world.workers) - set(world.holders(0))
-    world.workers[old.peer] = Worker(is_old=True)
-    world.post(InstanceUp(old))
+    world.workers[other.peer] = Worker(queue=[None])
+    world.post(InstanceUp(other))
     world.settle()
     world.finish(target)
     while world.in_transit and world.holders(0):
         world.post(world.in_transit.pop(0))
     world.post(InstanceDown(peer=target, server="one"))
     world.settle()
-    assert world.sends[0] == (1 if at_most_once else 2)
+    assert world.sends[0] == 2 and world.holders(0) not in ([], [target])
 
 
 def test_large_call_stays() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.event import BatchReceived, ControlReceived, Deposed, Elected, RegistryReachable
 from palm.core.message import Direction, Pull, Status
-from palm.core.parallel.worker import LEGACY_CREDIT
+from palm.core.parallel.worker import MAX_CREDIT
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Outage
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarness
@@ -166,10 +166,10 @@ def test_worker_reports_how_long_the_registry_counts_as_reachable():
     node.sibling(LEADER, "leader", 5)
     node.post(RegistryReachable(node.now + 2 * NS))
     node.advance(0.5)
-    assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 1_500)
+    assert node.controls_sent_to(LEADER)[-1] == Pull(5, MAX_CREDIT, 0, 1_500)
     node.post(RegistryReachable(0))
     node.advance(0.5)
-    assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 0)
+    assert node.controls_sent_to(LEADER)[-1] == Pull(5, MAX_CREDIT, 0, 0)
 
 
 def test_paused_leader_resumes_only_if_a_worker_still_follows_it():

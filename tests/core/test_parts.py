@@ -7,7 +7,7 @@ from typing import Sequence
 
 from palm.core.delivery.joins import sink_instance_for
 from palm.core.delivery.parts import concatenate_ids, divide, path_of
-from palm.core.effect import Abandon, Dial, Drained, Invoke, Send, WatchServer
+from palm.core.effect import Abandon, Dial, Drained, Invoke, Send, WatchServer, Withdraw
 from palm.core.event import (
     BatchReceived,
     Consumed,
@@ -18,7 +18,7 @@ from palm.core.event import (
     InstancesListed,
     InstanceUp,
 )
-from palm.core.message import Batch, GiveBack, Header, Instance, Over, Payload, Ping, Split, Status
+from palm.core.message import Batch, Header, Instance, Over, Payload, Ping, Recall, Split, Status
 from palm.core.peers.link import Link
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
@@ -258,7 +258,7 @@ def test_all_senders_choose_the_same_sink_instance_for_a_job() -> None:
         server.receive(*range(5), header=Header(JOB, BOTH, 0))
         server.finish()
         for index in order:
-            server.post(InstanceUp(replace(instance_of("two", index), kind="SinkServer")))
+            server.post(InstanceUp(instance_of("two", index, kind="SinkServer")))
         assert server.of(Send) == []
         server.post(InstancesListed("two"))
         chosen |= {send.peer for send in server.of(Send)}
@@ -268,7 +268,7 @@ def test_all_senders_choose_the_same_sink_instance_for_a_job() -> None:
 def successor() -> Instance:
     """Return another instance of the sink that would take over the job."""
     here = Link(instance_of("two"), 0)
-    others = [replace(instance_of("two", index), kind="SinkServer") for index in range(1, 20)]
+    others = [instance_of("two", index, kind="SinkServer") for index in range(1, 20)]
     return next(one for one in others if sink_instance_for(JOB, [here, Link(one, 0)], "g") is not here)
 
 
@@ -276,8 +276,8 @@ def test_ordered_sink_rejects_buffered_messages_when_the_job_moves() -> None:
     """It waits until the listing is complete and none of the job's messages is running."""
     sink = Sink("order")
     sink.receive(0, 2)
-    sink.post(ControlReceived(CLIENT, GiveBack(JOB.incarnation, JOB.number, (2,))))
-    assert sink.of(Abandon) == [], "released messages keep running"
+    sink.post(ControlReceived(CLIENT, Recall(sink.header.flow)))
+    assert sink.of(Withdraw) == sink.of(Abandon) == [], "released messages keep running"
     sink.post(InstanceDown("two", peer_of("two", 30)), InstanceUp(instance_of("two")), InstanceUp(successor()))
     assert sink.of(Dial) == [], "the sink sends nothing to the other instances"
     sink.receive(3)

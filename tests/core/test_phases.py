@@ -4,8 +4,6 @@ the outcomes of the messages that were folded.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from palm.core.client.node import ClientNode
@@ -40,12 +38,12 @@ class Reducing(Client):
         self.reducer(0)
         self.up("two")
         if twice:
-            self.post(InstanceUp(replace(instance_of("two"), kind="ReduceServer", every=2)))
+            self.post(InstanceUp(instance_of("two", kind="ReduceServer", every=2)))
         self.open(["one.f", "two.g"], window=window)
         self.offer(b"a", b"b", b"c", b"d")
 
     def reducer(self, index: int) -> None:
-        self.post(InstanceUp(replace(instance_of("one", index), kind="ReduceServer", every=2)))
+        self.post(InstanceUp(instance_of("one", index, kind="ReduceServer", every=2)))
         self.post(ControlReceived(peer_of("one", index), Welcome(1)), InstancesListed("one"))
 
     def fold(self, first: int, *values: bytes, count: int = 2) -> None:
@@ -202,7 +200,7 @@ def test_reduction_is_rejected_where_it_would_be_wrong() -> None:
     client = Reducing()
     client.open("one.f", number=2, at_most_once=True)
     client.up("fork")
-    client.post(InstanceUp(replace(instance_of("fork"), kind="SourceServer")))
+    client.post(InstanceUp(instance_of("fork", kind="SourceServer")))
     client.open(["fork.f", [["one.f"], ["two.g"]]], number=4)  # type: ignore[list-item]
     endless = Opened(
         3,

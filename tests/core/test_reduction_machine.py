@@ -5,8 +5,6 @@ answer late, twice or never, and crash and restart.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
@@ -67,7 +65,7 @@ class Reductions(System):
             super().start(server)
             return
         self.started_count += 1
-        instance = replace(instance_of(server, self.started_count), kind="ReduceServer", every=self.every)
+        instance = instance_of(server, self.started_count, kind="ReduceServer", every=self.every)
         node = ServerNode(
             peer=instance.peer, server=server, functions=("g",), max_in_flight=8, pack=encode_parts, now=self.now
         )

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from palm.core.effect import Drained, Invoke, Send, WatchServer
+import pytest
+
+from palm.core.effect import Drained, Invoke, Send, SendControl, WatchServer
 from palm.core.event import ControlReceived, DrainRequested, Finished, FunctionsUnavailable, Malformed
 from palm.core.message import (
+    Done,
     Failure,
     Has,
     Header,
     JobId,
+    Pong,
     Status,
     WhoHas,
 )
@@ -65,10 +69,10 @@ def test_who_has_is_answered_with_running_messages_only() -> None:
     server.receive(0, 1, 2)
     server.finish(1)
     server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0, 1, 2, 3))), ControlReceived(CLIENT, WhoHas(7, 2, (0,))))
-    assert [control for control in server.told(CLIENT) if isinstance(control, Has)] == [Has(7, 1, (0, 2))]
+    assert [control for control in server.controls_sent_to(CLIENT) if isinstance(control, Has)] == [Has(7, 1, (0, 2))]
     server.greet(OTHER_CLIENT)
     server.post(ControlReceived(OTHER_CLIENT, WhoHas(7, 1, (0, 1, 2, 3))))
-    assert not any(isinstance(control, Has) for control in server.told(OTHER_CLIENT))
+    assert not any(isinstance(control, Has) for control in server.controls_sent_to(OTHER_CLIENT))
 
 
 def test_results_waiting_for_the_next_server_count_as_held() -> None:
@@ -77,10 +81,10 @@ def test_results_waiting_for_the_next_server_count_as_held() -> None:
     server.receive(0, header=CHAINED)
     server.finish()
     server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0,))))
-    assert server.told(CLIENT)[-1] == Has(7, 1, (0,))
+    assert server.controls_sent_to(CLIENT)[-1] == Has(7, 1, (0,))
     server.up("two")
     server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0,))))
-    assert len([control for control in server.told(CLIENT) if isinstance(control, Has)]) == 1
+    assert len([control for control in server.controls_sent_to(CLIENT) if isinstance(control, Has)]) == 1
 
 
 def test_duplicate_within_one_batch_runs_once() -> None:
@@ -197,11 +201,11 @@ def test_deadline_is_forwarded_as_remaining_time() -> None:
 
 
 def test_results_and_messages_for_another_server_are_dropped_and_counted() -> None:
-    """They count as stale."""
-    server = Server()
-    server.receive(0, 1, header=Header(JOB, BOTH, 1))
+    """They count as stale, and the sender gets back their room in its send window."""
+    server, second = Server(), Header(JOB, BOTH, 1)
+    server.receive(0, 1, header=second)
     server.receive(2, header=Header(JOB, FIRST, 1))
-    assert server.effects[1:] == [] and server.node.counters.stale == 3
+    assert server.effects[1:] == [SendControl(CLIENT, Done(second.flow, 2))] and server.node.counters.stale == 3
 
 
 def test_malformed_frames_are_counted() -> None:
@@ -289,14 +293,16 @@ def test_built_in_functions_are_always_accepted() -> None:
     assert [item.status for item in server.sent_to(CLIENT)] == [Status.BUSY]
 
 
-def test_later_stage_sends_busy_to_the_client() -> None:
-    """The client decides when to resend."""
-    server = Server(server="two", max_in_flight=1)
-    server.greet(peer_of("one"))
-    second = Header(JOB, BOTH, 1)
-    server.receive(0, header=second, peer=peer_of("one"))
-    server.receive(1, header=second, peer=peer_of("one"))
-    assert server.sent_to(CLIENT) == [Item(1, b"two.g", Status.BUSY)] and server.sent_to(peer_of("one")) == []
+@pytest.mark.parametrize("can_return", [False, True])
+def test_later_stage_sends_busy_to_the_client(can_return: bool) -> None:
+    """It does so only if the earlier stage cannot take the message back, as with an at-most-once job that has parts."""
+    server, sender = Server(server="two", max_in_flight=1), peer_of("one")
+    server.greet(sender, server="one")
+    second = Header(JOB, BOTH, 1, at_most_once=not can_return, parts=not can_return)
+    server.receive(0, header=second, peer=sender)
+    server.receive(1, header=second, peer=sender)
+    assert server.sent_to(CLIENT) == ([] if can_return else [Item(1, b"two.g", Status.BUSY)])
+    assert server.sent_to(sender) == ([Item(1, b"1", Status.BUSY)] if can_return else [])
 
 
 # -- draining ---------------------------------------------------------------------------------------------------------
@@ -328,7 +334,8 @@ def test_draining_server_still_answers_duplicates() -> None:
 
 def test_idle_server_is_drained_at_once() -> None:
     server = Server()
-    assert server.post(DrainRequested()) == [Drained()]
+    notice = SendControl(CLIENT, Pong(0, draining=True, drain_notice=1))
+    assert server.post(DrainRequested()) == [notice, Drained()]
 
 
 def test_drain_waits_for_queued_results() -> None:

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from palm.core.effect import Abandon, ActivityReport, Dial, DrainAndExit, Drained, HangUp, Send, WatchServer
+from palm.core.effect import (
+    Abandon,
+    ActivityReport,
+    Dial,
+    DrainAndExit,
+    Drained,
+    HangUp,
+    Invoke,
+    Send,
+    WatchServer,
+    Withdraw,
+)
 from palm.core.event import (
     BatchReceived,
     Bounced,
@@ -22,19 +33,31 @@ from palm.core.message import (
     Batch,
     Control,
     Failure,
-    GiveBack,
     Header,
-    Hello,
     JobId,
     Leave,
     Over,
     Ping,
     Pong,
+    Recall,
     Refused,
     Status,
+    Welcome,
 )
+from palm.core.release import RELEASE, old_peer_refusal
 from palm.testing.harness import NS, Item
-from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Server, instance_of, peer_of, send_heartbeats
+from tests.core.nodes import (
+    BOTH,
+    CLIENT,
+    FIRST,
+    JOB,
+    OTHER_CLIENT,
+    Server,
+    hello_to,
+    instance_of,
+    peer_of,
+    send_heartbeats,
+)
 
 CHAINED = Header(JOB, BOTH, 0)
 ONE, TWO = peer_of("one", 1), peer_of("two")
@@ -48,22 +71,25 @@ def test_unknown_peer_is_told_to_send_hello_and_nothing_runs() -> None:
     server = Server(linked=False)
     server.receive(0)
     server.post(ControlReceived(CLIENT, Ping(1)), LinkClosed(CLIENT))
-    assert server.told(CLIENT) == [Refused("STRANGER", "send a Hello message first")] * 2 and server.invoked() == []
+    assert (
+        server.controls_sent_to(CLIENT) == [Refused("STRANGER", "send a Hello message first")] * 2
+        and server.invoked() == []
+    )
 
 
 @pytest.mark.parametrize(
     ("hello", "why", "expected_text"),
     [
-        (Hello(1, peer_of("old"), "palm", "x"), "NOT_ME", "not 'old-0-0000000000'"),
-        (Hello(2, peer_of("one"), "palm", "x"), "VERSION", "the caller uses 2"),
-        (Hello(1, peer_of("one"), "other", "x"), "CLUSTER", "'palm', not 'other'"),
+        (hello_to(peer_of("old")), "NOT_ME", "not 'old-0-0000000000'"),
+        (hello_to(peer_of("one"))._replace(version=2), "VERSION", "the caller uses 2"),
+        (hello_to(peer_of("one"))._replace(cluster="other"), "CLUSTER", "'palm', not 'other'"),
     ],
 )
 def test_refused_peer_is_given_a_reason(hello: Control, why: str, expected_text: str) -> None:
     """The cases are a wrong peer id, protocol version or namespace."""
     server = Server(linked=False)
     server.post(ControlReceived(CLIENT, hello))
-    [refused] = server.told(CLIENT)
+    [refused] = server.controls_sent_to(CLIENT)
     assert isinstance(refused, Refused) and refused.why == why and expected_text in refused.text
     server.receive(0)
     assert server.invoked() == []
@@ -75,21 +101,21 @@ def test_ping_is_answered_with_the_instances_status() -> None:
     server.receive(0, 1)
     server.advance(2)
     server.post(ControlReceived(CLIENT, Ping(9)))
-    pong = server.told(CLIENT)[-1]
+    pong = server.controls_sent_to(CLIENT)[-1]
     assert pong == Pong(9, in_flight=2, busy_us=2_000_000, busy_in="f", uptime_us=2_000_000)
     failure = Failure("HANDLER_RAISED", "E", "e")
     server.post(Finished(0, [0, 1], [b"", failure], [Status.OK, Status.FAILED]))
     server.receive(0)
     server.post(ControlReceived(CLIENT, Ping(10)))
-    assert server.told(CLIENT)[-1] == Pong(10, handled=2, failed=1, duplicates=1, uptime_us=2_000_000)
+    assert server.controls_sent_to(CLIENT)[-1] == Pong(10, handled=2, failed=1, duplicates=1, uptime_us=2_000_000)
     server.advance(3)
     server.receive(2)
     server.advance(1)
     server.post(ControlReceived(CLIENT, Ping(11)))
-    pong = server.told(CLIENT)[-1]
+    pong = server.controls_sent_to(CLIENT)[-1]
     assert isinstance(pong, Pong) and pong.busy_us == 1_000_000, "idle time does not count"
     server.post(LongCallRunning("g", server.now - 5 * NS), ControlReceived(CLIENT, Ping(12)))
-    pong = server.told(CLIENT)[-1]
+    pong = server.controls_sent_to(CLIENT)[-1]
     assert isinstance(pong, Pong) and (pong.busy_in, pong.busy_us) == ("g", 5_000_000), (
         "the call runs in a child process"
     )
@@ -103,32 +129,32 @@ def test_call_duration_counts_from_the_end_of_the_previous_message() -> None:
     server.finish(0)
     server.advance(1)
     server.post(ControlReceived(CLIENT, Ping(1)))
-    pong = server.told(CLIENT)[-1]
+    pong = server.controls_sent_to(CLIENT)[-1]
     assert isinstance(pong, Pong) and pong.busy_us == 1_000_000
 
 
-def test_connected_peer_may_request_counts_give_back_and_leave() -> None:
+def test_connected_peer_may_request_counts_recall_and_leave() -> None:
     """An unknown peer is ignored or told to send `Hello`."""
     server = Server()
     server.receive(0)
     for peer in (CLIENT, OTHER_CLIENT):
         server.post(
             ControlReceived(peer, Ping(0, counts=True)),
-            ControlReceived(peer, GiveBack(7, 1, (0,))),
+            ControlReceived(peer, Recall(0)),
             ControlReceived(peer, Leave()),
         )
     assert [report.peer for report in server.of(ActivityReport)] == [CLIENT]
-    assert server.of(Abandon) == [Abandon(JOB, frozenset({0}), is_over=False)]
+    assert server.of(Withdraw) == [Withdraw(server.of(Invoke)[0].invoke_id)]
     assert server.of(DrainAndExit) == [DrainAndExit()]
-    assert server.told(OTHER_CLIENT) == [Refused("STRANGER", "send a Hello message first")] * 2
+    assert server.controls_sent_to(OTHER_CLIENT) == [Refused("STRANGER", "send a Hello message first")] * 2
 
 
 def test_leader_that_half_of_the_others_reach_keeps_leading() -> None:
     """Draining instances do not vote, and silent callers alone are not enough."""
     server = Server()
     server.advance(2)
-    hears, complains = instance_of("one", 1), replace(instance_of("one", 2), silent_leader=server.peer)
-    leaving = [replace(instance_of("one", index), silent_leader=server.peer, draining=True) for index in (3, 4)]
+    hears, complains = instance_of("one", 1), instance_of("one", 2, silent_leader=server.peer)
+    leaving = [instance_of("one", index, silent_leader=server.peer, draining=True) for index in (3, 4)]
     for others, unheard in (([hears, complains], False), ([hears, *leaving], False), ([complains], True)):
         siblings = {one.peer: one for one in [instance_of("one"), *others]}
         assert server.node.is_unreachable(siblings, server.now) == unheard
@@ -141,7 +167,9 @@ def test_pong_reports_how_long_no_child_process_has_started() -> None:
         server.post(FunctionsUnavailable(frozenset({"f"} if why else ()), why))
         server.advance(1)
         server.post(ControlReceived(CLIENT, Ping(1)))
-    control = [(pong.busy_in, pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
+    control = [
+        (pong.busy_in, pong.busy_us, pong.unable) for pong in server.controls_sent_to(CLIENT) if isinstance(pong, Pong)
+    ]
     first, second, able, third = control
     assert first == ("ended with 1", 1_000_000, ("f",)) and second == ("ended with 2", 2_000_000, ("f",))
     assert able == ("", 0, ()) and third == ("ended with 3", 1_000_000, ("f",))
@@ -232,7 +260,7 @@ def test_caller_silent_for_30_seconds_is_forgotten_with_its_jobs() -> None:
     send_heartbeats(server, 32, silent=True)
     assert server.node.describe_leftovers() == [] and server.of(Abandon) == [Abandon(JOB)]
     server.post(ControlReceived(CLIENT, Ping(1)))
-    assert server.told(CLIENT)[-1] == Refused("STRANGER", "send a Hello message first")
+    assert server.controls_sent_to(CLIENT)[-1] == Refused("STRANGER", "send a Hello message first")
 
 
 def test_leader_whose_only_callers_are_siblings_is_not_cut_off_from_clients() -> None:
@@ -245,7 +273,7 @@ def test_leader_whose_only_callers_are_siblings_is_not_cut_off_from_clients() ->
 
 def test_departed_callers_report_of_an_unreachable_leader_is_dropped() -> None:
     """The report counts only while the caller is connected and responding."""
-    for report in (LinkClosed(CLIENT), ControlReceived(CLIENT, Hello(1, "another", "palm", "x")), None):
+    for report in (LinkClosed(CLIENT), ControlReceived(CLIENT, hello_to("another")), None):
         server = Server()
         server.post(ControlReceived(CLIENT, Ping(1, unheard=ONE)))
         assert server.node.leader_unreachable_by_client(server.now) == ONE
@@ -307,7 +335,7 @@ def test_client_that_died_while_results_were_sent_to_it_is_forgotten() -> None:
 def test_client_that_never_connected_is_forgotten() -> None:
     """Its messages arrived through another stage."""
     server = Server(server="two", linked=False)
-    server.greet(peer_of("one"))
+    server.greet(peer_of("one"), server="one")
     server.receive(0, header=Header(JOB, BOTH, 1), peer=peer_of("one"))
     server.finish()
     server.post(DrainRequested())
@@ -320,7 +348,7 @@ def test_client_that_never_connected_is_forgotten() -> None:
 def test_rejection_for_a_client_that_never_connects_is_dropped() -> None:
     server, one = Server(server="two", linked=False), peer_of("one")
     server.node.state.accepts_from_clients = False
-    server.greet(one)
+    server.greet(one, server="one")
     server.receive(0, header=Header(JOB, BOTH, 1), peer=one)
     assert server.node.describe_leftovers() == ["holds 1 results"]
     for _ in range(2 * MINUTE):
@@ -354,7 +382,7 @@ def test_finished_message_of_a_forgotten_job_frees_its_capacity() -> None:
 
 def test_result_goes_to_the_jobs_client_and_not_to_the_sender() -> None:
     server = Server(server="two")
-    server.greet(peer_of("one"))
+    server.greet(peer_of("one"), server="one")
     job = JobId(CLIENT, 7, 3)
     server.post(BatchReceived(peer_of("one"), Batch(Header(job, BOTH, 1), 0, [0], [b"x"])))
     server.finish()
@@ -371,3 +399,16 @@ def test_heartbeat_that_omits_a_job_ends_it() -> None:
     assert server.node.describe_leftovers() == ["remembers 1 messages of job 2", "remembers 1 messages of job 3"]
     server.receive(0, attempts=[2])
     assert server.node.counters.stale == 1
+
+
+@given(release=st.sampled_from(["", "0.15.0", "0.16.0", RELEASE, "1.0.0"]), paced=st.booleans())
+def test_caller_is_refused_only_if_its_hello_shows_that_it_is_too_old(release: str, paced: bool) -> None:
+    """Release 0.16.0 states no release, and a later one may omit `paced`."""
+    server = Server(linked=False)
+    server.post(ControlReceived(CLIENT, hello_to(server.peer)._replace(release=release, paced=paced)))
+    [answer] = server.controls_sent_to(CLIENT)
+    server.receive(0)
+    if release == "0.15.0" or not (release or paced):
+        assert answer == Refused("VERSION", old_peer_refusal("the caller 'x'", release)) and not server.of(Invoke)
+    else:
+        assert answer == Welcome(1) and server.of(Invoke)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -9,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from palm.core.effect import Drained, Effect, Invoke, Send
 from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainRequested, Finished, InstanceDown, InstanceUp
-from palm.core.message import Batch, Header, JobId, Over, Ping, Pong, Status
+from palm.core.message import Batch, Done, Header, JobId, Over, Peer, Ping, Pong, Status
 from palm.testing.harness import items
 from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, Server, instance_of, peer_of, upper
 from tests.support.examples import ALL
@@ -37,6 +39,8 @@ class ServerMachine(RuleBasedStateMachine):
         self.running: dict[int, Invoke] = {}
         self.left: dict[int, set[int]] = {}
         self.sent: list[Send] = []
+        self.unreported = Counter[tuple[Peer, int]]()
+        """How many messages each instance of `two` has been sent and has not reported as done, by flow."""
         self.rejected: dict[int, int] = {}
         """The last rejected attempt of each at-most-once message. The client may have sent it to another instance."""
         self.is_flushing = False
@@ -72,6 +76,8 @@ class ServerMachine(RuleBasedStateMachine):
         self.sent.append(send)
         header = send.batch.header
         assert (send.peer == CLIENT) == header.is_result
+        if send.peer != CLIENT:
+            self.unreported[send.peer, header.flow] += len(send.batch)
         for item in items(send.batch):
             if item.status == Status.OK:
                 assert item.payload == upper(b"%d" % item.sequence)
@@ -160,6 +166,13 @@ class ServerMachine(RuleBasedStateMachine):
     def next_instance_answers_heartbeat(self, index: int, in_flight: int) -> None:
         self.check_effects(self.server.post(ControlReceived(peer_of("two", index), Pong(1, in_flight=in_flight))))
 
+    @rule()
+    def next_instances_finish(self) -> None:
+        """Report all messages as done, including the queued ones that are sent as a result."""
+        while self.unreported:
+            (peer, flow), count = self.unreported.popitem()
+            self.check_effects(self.server.post(ControlReceived(peer, Done(flow, count, succeeded=count))))
+
     @precondition(lambda self: self.sent)
     @rule(data=st.data())
     def bounce(self, data: st.DataObject) -> None:
@@ -242,11 +255,13 @@ class ServerMachine(RuleBasedStateMachine):
             self.next_instance_answers_heartbeat(index, 0)
         for invoke_id in list(self.running):
             self.finish_items(invoke_id, sorted(self.left[invoke_id]))
+        self.next_instances_finish()
         for number in NUMBERS:
             job, mark = self.job(number), len(self.sent)
             due = [s for s in self.invoked.get(job, {}) if s >= self.floor[number] and number not in self.ended]
             if due:
                 self.send_in(number, due, 0, max(self.rejected.values(), default=0) + 1)
+            self.next_instances_finish()
             assert {s for send in self.sent[mark:] for s in send.batch.sequences} == set(due)
             self.end(number)
         assert self.server.node.in_flight == 0 and self.server.node.describe_leftovers() == []

@@ -13,7 +13,6 @@ from palm.core.message import (
     Batch,
     Done,
     Header,
-    Hello,
     LostMessages,
     Ping,
     Pong,
@@ -24,7 +23,18 @@ from palm.core.route import parse_route
 from palm.core.server import forwarder, outbox, replies
 from palm.core.server.forwarder import MAX_EXPECTED_SERVERS
 from palm.testing.harness import NS, Item
-from tests.core.nodes import BOTH, CLIENT, JOB, OTHER_CLIENT, Server, batch_of, instance_of, peer_of, send_heartbeats
+from tests.core.nodes import (
+    BOTH,
+    CLIENT,
+    JOB,
+    OTHER_CLIENT,
+    Server,
+    batch_of,
+    hello_to,
+    instance_of,
+    peer_of,
+    send_heartbeats,
+)
 
 S = NS
 CHAINED = Header(JOB, BOTH, 0)
@@ -84,7 +94,7 @@ def test_queued_result_has_less_time_left_when_it_is_sent() -> None:
 def test_results_wait_for_a_client_that_has_not_connected_yet() -> None:
     """The route may be faster than the client's connection to its last stage."""
     server = Server(server="two", linked=False)
-    server.greet(peer_of("one"))
+    server.greet(peer_of("one"), server="one")
     server.receive(0, header=Header(JOB, BOTH, 1), peer=peer_of("one"))
     server.finish()
     assert server.sent() == []
@@ -188,7 +198,7 @@ def test_silent_leader_is_reported_to_its_workers_once_results_wait_for_it() -> 
     for missed in ("", leader.peer):
         server.forget()
         server.alive_at(4, worker.peer)
-        assert [ping.unheard for ping in server.told(worker.peer) if isinstance(ping, Ping)][-1] == missed
+        assert [ping.unheard for ping in server.controls_sent_to(worker.peer) if isinstance(ping, Ping)][-1] == missed
         if not missed:
             server.receive(0, header=CHAINED)
             server.finish()
@@ -203,7 +213,7 @@ def test_result_that_never_reached_an_instance_is_not_lost_with_it() -> None:
     [send] = server.of(Send)
     server.forget()
     server.post(Bounced(two, send.batch, "unreachable"), InstanceDown("two", two))
-    assert server.told(CLIENT) == []
+    assert server.controls_sent_to(CLIENT) == []
     assert server.sent_to(server.up("two", 1)) == [Item(0, b"<0>")]
 
 
@@ -354,7 +364,7 @@ def test_client_is_told_which_messages_went_to_a_dead_instance() -> None:
     server.receive(3, header=Header(JOB, BOTH, 0), watermark=1)
     server.post(Bounced(peer_of("two"), Batch(Header(JOB, BOTH, 1), 0, [], []), "unreachable"))
     server.post(InstanceDown("two", peer_of("two")))
-    [report] = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    [report] = [report for report in server.controls_sent_to(CLIENT) if isinstance(report, LostMessages)]
     assert report == LostMessages(7, 1, "two", peer_of("two"), (1, 2), True)
 
 
@@ -362,7 +372,7 @@ def test_instance_that_only_lost_its_lease_is_not_reported_as_a_death() -> None:
     """Its messages are resent, but are not suspects."""
     server = server_that_forwarded(0)
     server.post(InstanceDown("two", peer_of("two")))
-    [report] = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    [report] = [report for report in server.controls_sent_to(CLIENT) if isinstance(report, LostMessages)]
     assert not report.suspect
 
 
@@ -372,16 +382,16 @@ def test_client_is_told_what_a_silent_leader_held_once_it_is_replaced(once: bool
     server = Server()
     header = Header(JOB, BOTH, 0, at_most_once=once)
     absent = Header(JOB._replace(client=OTHER_CLIENT), BOTH, 0)
-    server.post(InstanceUp(replace(instance_of("two"), role="leader", term=1)))
+    server.post(InstanceUp(instance_of("two", role="leader", term=1)))
     server.receive(0, header=header)
     server.receive(0, header=absent)
     server.finish()
     server.receive(0, header=Header(JOB._replace(number=2), BOTH, 0))
     server.alive_at(10)
-    server.post(InstanceUp(replace(instance_of("two", 1), role="leader", term=2)))
-    reports = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    server.post(InstanceUp(instance_of("two", 1, role="leader", term=2)))
+    reports = [report for report in server.controls_sent_to(CLIENT) if isinstance(report, LostMessages)]
     assert reports == ([] if once else [LostMessages(7, 1, "two", peer_of("two"), (0,), False)])
-    assert not [report for report in server.told(OTHER_CLIENT) if isinstance(report, LostMessages)], (
+    assert not [report for report in server.controls_sent_to(OTHER_CLIENT) if isinstance(report, LostMessages)], (
         "the client is not connected"
     )
 
@@ -389,9 +399,9 @@ def test_client_is_told_what_a_silent_leader_held_once_it_is_replaced(once: bool
 def test_messages_of_a_dead_leader_are_not_suspects() -> None:
     """Its workers ran them, and only their deaths count."""
     server = server_that_forwarded(0)
-    server.post(InstanceUp(replace(instance_of("two"), role="leader", term=1)))
+    server.post(InstanceUp(instance_of("two", role="leader", term=1)))
     server.post(InstanceDown("two", peer_of("two"), died=True))
-    [report] = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    [report] = [report for report in server.controls_sent_to(CLIENT) if isinstance(report, LostMessages)]
     assert not report.suspect
 
 
@@ -400,7 +410,7 @@ def test_drained_instance_is_not_reported() -> None:
     server = server_that_forwarded(0, 1, 2)
     server.up("two", draining=True)
     server.post(InstanceDown("two", peer_of("two")))
-    assert not [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    assert not [report for report in server.controls_sent_to(CLIENT) if isinstance(report, LostMessages)]
 
 
 def test_moved_result_counts_a_death_but_is_not_resent() -> None:
@@ -411,7 +421,7 @@ def test_moved_result_counts_a_death_but_is_not_resent() -> None:
     server.receive(0, header=Header(JOB, BOTH, 0), attempts=[2])
     assert [item.sequence for item in server.sent_to(other)] == [0]
     server.post(InstanceDown("two", peer_of("two")))
-    reports = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    reports = [report for report in server.controls_sent_to(CLIENT) if isinstance(report, LostMessages)]
     assert [(report.sequences, report.kept) for report in reports] == [((1,), False), ((0,), True)]
 
 
@@ -419,7 +429,7 @@ def test_moved_result_counts_a_death_but_is_not_resent() -> None:
 def test_message_that_has_ended_is_not_returned_to_its_sender_as_a_payload(status: Status) -> None:
     """The sender would pass it on again without its status, and the function would run on an error or on nothing."""
     server, sender = Server(server="two"), peer_of("one")
-    server.post(ControlReceived(sender, Hello(1, server.peer, "palm", "one", paced=True)), DrainRequested())
+    server.post(ControlReceived(sender, hello_to(server.peer, server="one")), DrainRequested())
     server.receive(0, 1, peer=sender, header=CHAINED.at_stage(1), statuses=[status, Status.OK])
     assert server.sent_to(sender) == [Item(1, b"1", Status.AWAY)]
     assert server.sent_to(CLIENT) == [Item(0, b"0", status)]

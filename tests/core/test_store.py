@@ -23,7 +23,7 @@ from palm.core.event import (
     ReplicaSetRead,
     Tick,
 )
-from palm.core.message import Batch, Header, Hello, JobId, Peer
+from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.core.store import key_value as rules
@@ -38,7 +38,7 @@ from palm.core.store_data.rows import KeyRow, LogEntry, Position, PositionRow, S
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
-from tests.core.nodes import BEGIN, instance_of, peer_of
+from tests.core.nodes import BEGIN, hello_to, instance_of, peer_of
 from tests.core.store_world import SERVER, Disk, Process, World, rows_of
 from tests.support.examples import scaled
 from tests.support.rare_states import reach
@@ -458,7 +458,7 @@ def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
     ask = Batch(
         Header(JobId(leader, 3, 0), parse_route(f"{SERVER}._copy"), 0), 0, [1], [words.write_command(TermRequest(3))]
     )
-    process.harness.post(ControlReceived(leader, Hello(1, leader, "palm", SERVER)))
+    process.harness.post(ControlReceived(leader, hello_to(leader, server=SERVER)))
     [answer] = process.harness.post(BatchReceived(leader, ask))
     assert isinstance(answer, Send)
     assert process.harness.post(Bounced(leader, answer.batch, "gone"), DrainRequested()) == [Drained()]

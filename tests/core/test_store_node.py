@@ -21,7 +21,7 @@ from palm.core.event import (
     ReplicaSetWritten,
     Tick,
 )
-from palm.core.message import Batch, Failure, Header, Hello, JobId, Peer, Ping, Status
+from palm.core.message import Batch, Failure, Header, JobId, Peer, Ping, Status
 from palm.core.route import parse_route
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import SnapshotChunk, State, TermRequest
@@ -30,7 +30,7 @@ from palm.core.store_data.rows import Position, StoreRecord
 from palm.testing.harness import NS
 from palm.wire import store as words
 from tests.core.invocations import finished
-from tests.core.nodes import BEGIN, batch_of, instance_of, peer_of
+from tests.core.nodes import BEGIN, batch_of, hello_to, instance_of, peer_of
 from tests.core.store_primary import NEAR, OWN, TERM, member
 from tests.core.store_world import SERVER, Disk, Process, rows_of
 
@@ -121,7 +121,7 @@ def test_store_known_only_to_callers_waits_for_its_replicas(is_known: str) -> No
     """The registry has lost its data, and an empty store would give wrong answers. The wait ends after 10 s."""
     process = Process(OWN, None, BEGIN)
     process.harness.post(InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS), ReplicaSetRead(TERM, None, 0))
-    hello = ControlReceived(CALLER, Hello(1, OWN.peer, "palm", "x", TERM + 1))
+    hello = ControlReceived(CALLER, hello_to(OWN.peer, term=TERM + 1))
     alone = StoreRecord(TERM, (member(OWN),))
     if is_known == "first":
         process.harness.post(hello)
@@ -166,7 +166,7 @@ def test_in_memory_data_ends_with_its_last_instance() -> None:
 def test_primary_sleeps_until_something_is_due() -> None:
     """Other instances wake only to check their callers."""
     process = Process(OWN, None, BEGIN)
-    process.harness.post(ControlReceived(CALLER, Hello(1, OWN.peer, "palm", "x")))
+    process.harness.post(ControlReceived(CALLER, hello_to(OWN.peer)))
     assert process.node.deadline == process.node.inner.deadline is not None
     process = leading()
     assert process.node.primary is not None and process.node.deadline == process.node.primary.deadline
@@ -191,9 +191,7 @@ def links(effects: list[Effect]) -> list[type[Effect]]:
 def test_link_stays_open_while_the_store_or_its_server_needs_it(first: str) -> None:
     """A function may send results to instances that also hold replicas."""
     process = Process(OWN, None, BEGIN)
-    process.harness.post(
-        ControlReceived(CALLER, Hello(1, OWN.peer, "palm", "x")), InstanceUp(NEAR), InstancesListed(SERVER)
-    )
+    process.harness.post(ControlReceived(CALLER, hello_to(OWN.peer)), InstanceUp(NEAR), InstancesListed(SERVER))
     header = Header(JobId(CALLER, 7, 1), parse_route([f"{SERVER}.f", f"{SERVER}.f"]), 0)
 
     def leads() -> list[Effect]:
@@ -222,7 +220,7 @@ def test_link_stays_open_while_the_store_or_its_server_needs_it(first: str) -> N
 def test_server_node_is_told_of_the_instances_that_it_watches() -> None:
     """This includes its own server's, which the store already knows."""
     process = Process(OWN, None, BEGIN, join="order")
-    process.harness.post(ControlReceived(CALLER, Hello(1, OWN.peer, "palm", "x")))
+    process.harness.post(ControlReceived(CALLER, hello_to(OWN.peer)))
     process.harness.post(InstanceUp(OWN), InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS))
 
     def sends(job: int, sequence: int) -> list[Effect]:
@@ -246,7 +244,7 @@ def test_primary_steps_down_if_most_instances_report_unreachable_callers() -> No
         return [effect for effect in process.harness.post(*events) if isinstance(effect, PublishRole)]
 
     hello, missing, content = (
-        ControlReceived(CALLER, said) for said in (Hello(1, OWN.peer, "palm", "x"), Ping(1, unheard=NEAR.peer), Ping(1))
+        ControlReceived(CALLER, said) for said in (hello_to(OWN.peer), Ping(1, unheard=NEAR.peer), Ping(1))
     )
     process = Process(OWN, None, BEGIN)
     assert inner_publishes_role(hello, missing, missing) == [PublishRole("", 0, leader_unreachable_by_client=NEAR.peer)]

@@ -6,11 +6,10 @@ import pytest
 
 from palm.core.message import Status
 from palm.core.store import key_value, requests
-from palm.core.store.replica import SnapshotChunk, State
 from palm.core.store.requests import HOLD_TIMEOUT_NS
 from palm.core.store_data.protocol import Code, Op, Origin, StoreRequest
 from palm.core.store_data.rows import Position
-from tests.core.store_primary import EPOCH, NEAR, OWN, TERM, PrimaryHarness, in_service, member, record_of
+from tests.core.store_primary import EPOCH, NEAR, OWN, PrimaryHarness, in_service, member, record_of
 
 GET, SET = StoreRequest(Op.GET, "a"), StoreRequest(Op.SET, "a", b"x")
 WATCH = StoreRequest(Op.WATCH, "", after=2, epoch=EPOCH)
@@ -97,20 +96,6 @@ def test_only_the_latest_refusals_are_remembered(monkeypatch: pytest.MonkeyPatch
         harness.primary.on_request(pending)
         harness.advance()
     assert codes(harness) == [Code.REFUSED, Code.REFUSED, Code.REFUSED, Code.OK]
-
-
-def test_replica_of_an_older_release_gets_a_snapshot_and_blocks_only_new_operations() -> None:
-    harness = in_service(NEAR)
-    others, increment = harness.primary.backups, StoreRequest(Op.INCREMENT, "n", b"1")
-    harness.send_request(increment)
-    old = State(TERM, NEAR.peer, False, Position(EPOCH, 2), EPOCH, extended=False)
-    harness.primary.on_answer(NEAR.peer, others.by_peer[NEAR.peer].number, old, harness.now)
-    harness.advance()
-    assert isinstance(others.commands[-1].command, SnapshotChunk)
-    harness.send_request(increment)
-    harness.send_request(SET)
-    harness.answer_from(NEAR, 4)
-    assert codes(harness) == [Code.OK, Code.REFUSED, Code.OK]
 
 
 def test_increment_is_remembered_until_its_message_ends_or_the_table_is_full(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,6 @@ from palm.wire.secure_record import MemberRecord
 from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.connectors import direct_servers as servers
 from tests.connectors.direct_servers import Order, Shop, Totals
-from tests.released.test_together import released, releases_from  # noqa: F401  # a fixture
 from tests.support.cluster import cluster
 from tests.support.cluster import palm as run_palm
 from tests.support.examples_from_seeds import random_examples
@@ -458,11 +457,10 @@ def test_result_that_the_sink_rejects_fails_only_its_message(sim, job):
     assert [file.name for file in sim.folder.glob("out/*.copy")] == ["a.bin.copy"]
 
 
-# -- the command line and earlier releases -----------------------------------------------------------------------------
+# -- the command line --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("release", releases_from(3))
-def test_command_line_beside_an_earlier_release(released, tmp_path):  # noqa: F811  # the fixture
+def test_command_line_uses_only_the_workers_that_allow_files(tmp_path):
     write_orders(tmp_path / "in.csv", 500, lambda id: servers.RAISES if id == 4 else 1)
     script = tmp_path / "shop.py"
     script.write_text(Path(servers.__file__).read_text().partition("def total_of")[0])
@@ -479,12 +477,10 @@ def test_command_line_beside_an_earlier_release(released, tmp_path):  # noqa: F8
         *journal,
     ]
     with cluster() as real:
-        real.start("run", str(script), script=released).wait_for("serves at")
+        real.serve(script=str(script))
         assert b"--allow-files" in real.palm(*command, "--direct").stderr
         real.serve("--allow-files", str(tmp_path), script=str(script))
         ended = real.palm(*command, "--direct")
         assert ended.returncode == 1 and b"order 4 is unlucky" in ended.stderr
         assert len(rows_in(tmp_path)) == 499
         assert b"100% of the input" in run_palm("jobs", "show", "j", *journal).stdout
-        earlier = real.start(*command, script=released)
-        assert earlier.wait() == 1 and "cannot continue the job" in earlier.output

@@ -12,21 +12,18 @@ import pytest
 
 import palm
 from palm import BadRequest, ConnectorError, Files, JobChanged
-from palm.cli.run import make_script_parser
 from palm.direct.client import file_server, sizing
 from palm.direct.client.grant import Grant
 from palm.direct.client.served_sink import ServedSink
 from palm.direct.worker import file_channel
 from palm.direct.worker.file_channel import FileChannel
 from palm.sim.draws import Fixed
-from palm.sim.kernel import Trace
 from palm.sim.rules import Link
 from palm.testing import Simulation
 from palm.wire.shipping import Read, Write
 from tests.connectors import direct_servers as servers
 from tests.connectors.direct_servers import Shop, Totals
 from tests.direct.test_direct_jobs import rows_in, write_orders
-from tests.released.test_together import RELEASES, released  # noqa: F401  # a fixture
 from tests.support.cluster import cluster
 from tests.support.examples_from_seeds import random_examples
 
@@ -103,22 +100,6 @@ def test_internal_function_is_neither_shown_nor_callable(sim):
     assert b"_shipped" not in client.call("shop._stats", b"")
     with pytest.raises(palm.NoSuchFunction):
         client.call("shop._shipped", b"")
-
-
-def test_simulation_without_shipped_jobs_sends_nothing_about_them(sim, monkeypatch):
-    """Otherwise its `trace_hash` would differ from that of earlier releases."""
-    sent = []
-    monkeypatch.setattr(Trace, "record", lambda trace, source, destination, fate, *parts: sent.extend(parts))
-    write_orders(sim.folder / "in.csv", 3)
-    sim.serve(Shop, allow_files=[sim.folder])
-    bill(sim, direct=True)
-    traffic = b"".join(sent).replace(bytes(sim.folder), b"")
-    assert b'"selects"' in traffic and b"known_directories" in traffic  # the registry record and a split
-    assert b"shipped" not in traffic and b"shipping" not in traffic
-
-
-def test_abbreviation_of_namespace_keeps_its_meaning():
-    assert make_script_parser("shop").parse_args(["run", "--n", "test"]).namespace == "test"
 
 
 # -- storage -----------------------------------------------------------------------------------------------------------
@@ -269,16 +250,13 @@ def test_worker_drains_promptly_if_its_client_and_the_registry_are_gone(sim, ser
 # -- real processes ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("release", ["5bec54d8"])  # 0.14.0, the last without shipped jobs
-def test_command_line_uses_only_the_workers_that_take_shipped_jobs(released, tmp_path):  # noqa: F811  # the fixture
+def test_command_line_uses_only_the_workers_that_take_shipped_jobs(tmp_path):
     write_orders(tmp_path / "in.csv", 500, lambda id: servers.RAISES if id == 4 else 1)
     script = tmp_path / "shop.py"
     script.write_text(Path(servers.__file__).read_text().partition("def total_of")[0])
     command = ["job", "shop.bill", "--name", "j", "--journal", f"sqlite:///{tmp_path}/journal.db", "--shipped"]
     command += ["--in", f"{tmp_path}/in.csv", "--out", f"{tmp_path}/all.jsonl"]
     with cluster() as real:
-        real.start("run", str(script), "--allow-files", str(tmp_path), script=released).wait_for("serves at")
-        assert b"older releases" in real.palm(*command).stderr
         real.serve("--no-shipped-jobs", script=str(script))
         assert b"--no-shipped-jobs" in real.palm(*command).stderr
         real.serve(script=str(script))

@@ -1,4 +1,4 @@
-"""Web processes and workers of earlier releases share a project's journal with current ones, as during a deploy."""
+"""A project's journal of any release is upgraded, and the previous release shares it with this one during a deploy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from urllib.parse import urlsplit
 import pytest
 
 import palm
-from tests.released.test_together import RELEASES, released
+from palm.journal.urls import open_journal
+from tests.released.trees import COMMITS, PREVIOUS, released, releases_since
 from tests.support.cluster import wait_until
 
 __all__ = ["released"]  # a fixture
@@ -96,7 +97,7 @@ def create_project(folder: Path, vendor: str, request: pytest.FixtureRequest) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
-@pytest.mark.parametrize("release", RELEASES[3:])
+@pytest.mark.parametrize("release", releases_since("0.4.0"))
 def test_operation_before_the_migration_works_or_names_it(vendor: str, released: str, tmp_path: Path, request):
     create_project(folder := tmp_path / "shop", vendor, request)
     old, new = Release("old", Path(released).parent, folder), Release("new", Path(palm.__file__).parents[1], folder)
@@ -114,7 +115,23 @@ def test_operation_before_the_migration_works_or_names_it(vendor: str, released:
 
 @pytest.mark.long
 @pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
-@pytest.mark.parametrize("release", RELEASES[3:])
+@pytest.mark.parametrize("release", [COMMITS["0.4.0"], COMMITS["0.5.0"]])
+def test_migration_names_the_stored_tasks_and_a_worker_runs_them(vendor: str, released: str, tmp_path: Path, request):
+    journal = create_project(folder := tmp_path / "shop", vendor, request)
+    old, new = Release("old", Path(released).parent, folder), Release("new", Path(palm.__file__).parents[1], folder)
+    old.run("migrate")
+    ids = old.evaluate("[work.enqueue().id for _ in range(3)]")
+    new.run("migrate")
+    with closing(open_journal(journal, migrates=False)) as stored:
+        assert stored.read([("SELECT name FROM palm_tasks", ())]) == [[("jobs.work",)] * 3]
+    with ExitStack() as stack, palm.Client(journal=journal) as client:
+        new.start_worker(stack)
+        assert [json.loads(client.task(id).result(timeout=60)) for id in ids] == ["new"] * 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+@pytest.mark.parametrize("release", [PREVIOUS])
 def test_each_release_runs_and_reads_the_tasks_of_the_other(vendor: str, released: str, tmp_path: Path, request):
     journal = create_project(folder := tmp_path / "shop", vendor, request)
     old, new = Release("old", Path(released).parent, folder), Release("new", Path(palm.__file__).parents[1], folder)

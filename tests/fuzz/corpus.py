@@ -14,7 +14,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from palm.core.message import Header, Hello
+from palm.core.message import Header
 from palm.fake_etcd.member import CALLS
 from palm.wire import etcd, gateway_pb2, palm_pb2, store_pb2, worker_pb2
 from palm.wire.codec import Codec
@@ -23,7 +23,7 @@ from palm.wire.frame import Body, pack, unpack
 from palm.wire.record import encode_instance, instance_key
 from palm.wire.recording import VERSION, CallEvent, FrameEvent, RecordLine, encode_line
 from palm.wire.worker import PREFIX_BYTES
-from tests.core.nodes import BOTH, JOB, batch_of, instance_of, peer_of
+from tests.core.nodes import BOTH, JOB, batch_of, hello_to, instance_of, peer_of
 from tests.fuzz.readers import SCENARIOS
 
 FOLDER = Path(__file__).parent / "corpus"
@@ -80,7 +80,7 @@ def _example_bodies(*kinds: type[Message]) -> list[bytes]:
 
 def first(name: str) -> list[bytes]:
     """Return a few valid seed inputs."""
-    hello = unpack(encode_control(Hello(1, peer_of("one"), "palm", "x")))[1]
+    hello = unpack(encode_control(hello_to(peer_of("one"))))[1]
     match name:
         case "wire":
             batches = [batch_of(1), batch_of(1, 2, 3, header=Header(JOB, BOTH, 0), attempts=[1, 2, 3])]

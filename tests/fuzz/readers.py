@@ -10,7 +10,6 @@ from google.protobuf.message import DecodeError
 
 from palm.core.control import LiveResults
 from palm.core.event import BatchReceived, ControlReceived
-from palm.core.message import Hello
 from palm.core.peers.address import is_key, without_key
 from palm.core.server.node import ServerNode
 from palm.errors import BadFrame, BadRecord, BadRequest, PalmError, ScenarioError
@@ -22,7 +21,7 @@ from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack
 from palm.wire.live import encode_live
-from tests.core.nodes import CLIENT, peer_of
+from tests.core.nodes import CLIENT, hello_to, peer_of
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 
@@ -37,7 +36,7 @@ def wire_message(data: bytes) -> None:
     codec, me = Codec(), peer_of("one")
     contents = codec.decode((frame, payload) if kind and kind[0] > 127 else (frame,))
     node = ServerNode(peer=me, server="one", functions=("f", "g"))
-    node.handle(ControlReceived(CLIENT, Hello(1, me, "palm", "x")), 0)
+    node.handle(ControlReceived(CLIENT, hello_to(me)), 0)
     if isinstance(contents, list):
         for batch in contents:
             node.handle(BatchReceived(CLIENT, batch), 1)

@@ -23,6 +23,7 @@ from palm.tasks.counts import Backlog
 from palm.tasks.explanations import Holder
 from palm.wire.client_record import ClientRecord, JobRecord, RouteCounts
 from palm.wire.monitoring import FunctionDetails, InstanceReport
+from tests.core.nodes import published
 
 UNREADABLE = "journal cannot be read"
 TITLES = {
@@ -54,8 +55,8 @@ HARMLESS = "occasional retry", "old failure"
 
 
 def alerts_for(faults: set[str], namespace: str = "palm") -> list[Alert]:
-    def instance(server: str, release: str = "") -> Instance:
-        return Instance(server=server, peer=Peer(server), address="", functions=("f",), term=1, release=release)
+    def instance(server: str, release: str = "0.16.0") -> Instance:
+        return published(server=server, peer=Peer(server), address="", functions=("f",), term=1, release=release)
 
     def status(failed: int, report: InstanceReport | None = None) -> InstanceStatus:
         counts = FunctionCounts("f", 100 + failed, failed, error="KeyError")

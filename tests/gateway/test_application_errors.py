@@ -19,7 +19,6 @@ from hypothesis import strategies as st
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.test_grpc import Stub, address, message
-from tests.released.test_gateway_against_releases import script_of
 from tests.support.cluster import cluster
 
 BLOG = Path(__file__).with_name("blog.py")
@@ -166,17 +165,3 @@ def test_openapi_describes_the_problem(http: httpx.Client) -> None:
     schema = http.get("/openapi.json").json()["components"]["schemas"]["Problem"]
     assert {"kind", "text", "details"} <= schema["properties"].keys()
     jsonschema_rs.validate(schema, http.post("/call/blog.get", json={}).json())
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["b3be1ae2", "24c9d519", "d30bc01d"], ids=["0.4.0", "0.7.0", "0.9.0"])
-def test_earlier_gateway_sees_an_ordinary_failure(served: Served, journal: str, release: str, run_folder: Path) -> None:
-    running = served.cluster.start("gateway", "--port", "0", journal, script=script_of(release, run_folder))
-    url = running.wait_for("serves at").partition("serves at ")[2].split()[0]
-    with httpx.Client(base_url=url, timeout=60, trust_env=False) as http:
-        request = {"status": 401, "details": "hunter2"}
-        task = http.post("/enqueue/blog.get", json=request).json()["url"]
-        for response in http.post("/call/blog.get", json=request), http.get(f"{task}/result?wait=50"):
-            seen = [response.json()[key] for key in ("status", "error", "kind", "definite")]
-            assert seen == [500, "HandlerFailed", "NoSuchPosting", True]
-        assert "hunter2" not in http.get("/tasks").text  # that gateway would not redact it

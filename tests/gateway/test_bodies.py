@@ -25,8 +25,9 @@ PROXIED = "X-Forwarded-For: 192.0.2.1"
 
 
 async def post(served: Served, path: str, body: bytes, headers: dict[str, str]) -> tuple[int, bytes]:
+    params = ORDERED if path.startswith("/job/") else {}
     async with ClientSession() as http:
-        async with http.post(served.url + path, data=body, headers=headers, params=ORDERED) as response:
+        async with http.post(served.url + path, data=body, headers=headers, params=params) as response:
             return response.status, await response.read()
 
 

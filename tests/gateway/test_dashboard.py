@@ -9,7 +9,7 @@ import pytest
 
 import palm
 from palm import RegisteredServer
-from palm.core.message import Instance, Peer, Pong
+from palm.core.message import Peer, Pong
 from palm.gateway.alerts import LOST_SERVER_ALERT_S
 from palm.gateway.journal_watch import JournalView
 from palm.gateway.live import snapshot
@@ -21,6 +21,7 @@ from palm.runtime.client.survey import InstanceStatus
 from palm.tasks.counts import Backlog
 from palm.testing import Simulation, simulate
 from palm.wire.monitoring import InstanceReport
+from tests.core.nodes import published
 
 
 class Steps(RegisteredServer):
@@ -201,7 +202,7 @@ def test_messages_to_a_misspelled_server_are_not_reported_as_overload() -> None:
 
 
 def test_an_unhealthy_instance_is_shown_with_its_reason() -> None:
-    instance = Instance(server="a", peer=Peer("1"), address="", functions=(), term=1)
+    instance = published(server="a", peer=Peer("1"), address="", functions=(), term=1)
     report = InstanceReport(1, unhealthy="health check ping_database raised ConnectionError")
     observation, totals = Observation([InstanceStatus(instance, Pong(1), report=report)], {}), ClusterTotals()
     totals.record(observation, 0)
@@ -230,7 +231,7 @@ def test_a_nearly_full_registry_is_a_problem() -> None:
 def test_a_lost_server_without_backlog_is_a_temporary_warning() -> None:
     """It may have been stopped on purpose."""
     totals, empty = ClusterTotals(), Observation([], {})
-    totals.record(Observation([InstanceStatus(Instance(server="a", peer=Peer("1"), address="", functions=()))], {}), 0)
+    totals.record(Observation([InstanceStatus(published(server="a", peer=Peer("1"), address="", functions=()))], {}), 0)
     totals.record(empty, LOST_SERVER_ALERT_S)
     assert titles(snapshot(empty, totals)) == [("warning", "Server a has no instance")]
     totals.record(empty, LOST_SERVER_ALERT_S + 1)
@@ -240,8 +241,8 @@ def test_a_lost_server_without_backlog_is_a_temporary_warning() -> None:
 @pytest.mark.parametrize("task_problem", ["", "cannot claim tasks: refused"])
 @pytest.mark.parametrize("unavailable", [None, [], ["f"], ["f", "g"]])
 def test_instance_is_not_working_only_if_none_of_its_functions_can_run(unavailable, task_problem: str) -> None:
-    """An earlier release does not list its unavailable functions. No other instance's problem hides a claim failure."""
-    instance = Instance(server="a", peer=Peer("1"), address="", functions=("f", "g"), term=1)
+    """A report without a list applies to all functions. No other instance's problem hides a claim failure."""
+    instance = published(server="a", peer=Peer("1"), address="", functions=("f", "g"), term=1)
     hung = InstanceReport(1, unhealthy="f is hung", unavailable=unavailable)
     reports = hung, InstanceReport(1, task_problem=task_problem)
     observation = Observation([InstanceStatus(instance, Pong(1), report=report) for report in reports], {})
@@ -297,18 +298,19 @@ def test_vanished_instance_is_forgotten_after_15_minutes() -> None:
 def test_mixed_releases_are_shown_and_exported() -> None:
     def observe(*releases: str) -> tuple[Observation, ClusterTotals]:
         instances = [
-            Instance(server=f"s{index}", peer=Peer(f"p{index}"), address="", functions=(), term=1, release=release)
+            published(server=f"s{index}", peer=Peer(f"p{index}"), address="", functions=(), term=1, release=release)
             for index, release in enumerate(releases)
         ]
         observation, totals = Observation([InstanceStatus(one, Pong(1)) for one in instances], {}), ClusterTotals()
         totals.record(observation, 0)
         return observation, totals
 
-    assert titles(snapshot(*observe("1.0.0", "1.0.0"))) == []
-    mixed = observe("1.0.0", "", "1.0.0")
+    assert titles(snapshot(*observe("1.0.0", "", "1.0.0"))) == []
+    mixed = observe("1.0.0", "0.16.0", "1.0.0", "")
     [problem] = snapshot(*mixed)["problems"]
-    assert problem["cause"] == "0.13.0 or earlier on 1 instance, 1.0.0 on 2 instances."
-    assert 'palm_release_instances{server="s1",release="0.13.0 or earlier"} 1' in exposition(*mixed)
+    assert problem["cause"] == "0.16.0 on 1 instance, 1.0.0 on 2 instances."
+    assert 'palm_release_instances{server="s1",release="0.16.0"} 1' in exposition(*mixed)
+    assert 'palm_release_instances{server="s3",release="unknown"} 1' in exposition(*mixed)
 
 
 def test_task_that_has_waited_for_long_is_a_problem() -> None:

@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 import palm
-from palm.core.message import FunctionCounts, Instance, Peer, Pong
+from palm.core.message import FunctionCounts, Peer, Pong
 from palm.gateway.live import snapshot
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.failing_hosts import failing_hosts
@@ -18,6 +18,7 @@ from palm.runtime.client.observer import Observer
 from palm.runtime.client.survey import InstanceStatus
 from palm.testing import Simulation
 from palm.wire.monitoring import FunctionDetails, InstanceReport
+from tests.core.nodes import published
 
 KINDS = "OSError", "KeyError"
 COUNTS = st.sampled_from([0, 0, 0, 1, 5, 9, 10, 30])
@@ -33,7 +34,7 @@ def status_of(runs: Runs, *, is_old: bool = False) -> InstanceStatus:
     counts = FunctionCounts("f", successes + failed + 20, failed, application_errors=20)
     by_kind = {} if is_old else dict(+Counter(dict(zip(KINDS, failures, strict=True))))
     report = InstanceReport(1, functions={"f": FunctionDetails(retried, failed_runs=by_kind)})
-    instance = Instance(server="a", peer=Peer("p"), address="", functions=("f",), host=host)
+    instance = published(server="a", peer=Peer("p"), address="", functions=("f",), host=host)
     return InstanceStatus(instance, Pong(1), functions=(counts,), report=report)
 
 
@@ -54,7 +55,7 @@ def expected_hosts(instances: list[Runs]) -> set[str]:
 @example([("x", 0, 10, 0), ("x", 1, 0, 0), ("y", 10, 0, 0)], set())
 @example([("x", 0, 10, 0), ("y", 10, 1, 0)], {1})
 def test_exactly_the_hosts_that_meet_the_rule_are_named(instances: list[Runs], old: set[int]) -> None:
-    """Earlier releases do not report the kinds of their errors, which must never put the blame on a host."""
+    """Errors of an unreported kind must never put the blame on a host."""
     assert {found.host for found in failing_hosts(map(status_of, instances))} == expected_hosts(instances)
     mixed = [status_of(runs, is_old=index in old) for index, runs in enumerate(instances)]
     assert {found.host for found in failing_hosts(mixed)} <= expected_hosts(instances)

@@ -131,7 +131,7 @@ def test_service_needs_one_healthy_instance(served: Served, channel: grpc.Channe
         (InstanceReport(1, task_problem="no journal"), True),
         (InstanceReport(1, unhealthy="a call hangs", unavailable=["pay"]), True),
         (InstanceReport(1, unhealthy="a check fails", unavailable=["pay", "refund"]), False),
-        (InstanceReport(1, unhealthy="a check of release 0.4.0 fails"), False),
+        (InstanceReport(1, unhealthy="no function is named"), False),
     ],
 )
 def test_instance_counts_unless_it_reports_that_no_function_can_run(report, is_healthy: bool) -> None:
@@ -144,7 +144,7 @@ def test_instance_counts_unless_it_reports_that_no_function_can_run(report, is_h
 async def test_first_probe_waits_briefly_for_the_reports(does_report: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The engine is a stand-in, because a real report can take longer than that on a busy machine."""
     monkeypatch.setattr(grpc_health, "FIRST_STATUS_S", 1_000)
-    instances, reports, engine = [SimpleNamespace(peer="peer", monitoring=True, draining=False)], {}, mock.MagicMock()
+    instances, reports, engine = [SimpleNamespace(peer="peer", draining=False)], {}, mock.MagicMock()
     engine.host.now.return_value = 0
     engine.directory.instances_of.return_value = instances
     engine.inbox.open_query().__enter__.return_value = 1, reports

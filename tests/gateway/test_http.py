@@ -59,7 +59,7 @@ async def test_calls_that_bypass_the_router_get_the_same_response(served: Served
     async with session() as http:
         for route, body, headers in cases:
             responses = []
-            for path in (route, f"{route}?unused", route.replace("l", "%6C")):
+            for path in (route, route.replace(".", "%2E"), route.replace("l", "%6C")):
                 url = URL(f"{served.url}/call/{path}", encoded=True)
                 async with http.post(url, data=body, headers=headers) as response:
                     assert HEADERS.items() <= dict(response.headers).items()
@@ -306,15 +306,3 @@ def test_sender_of_a_task_is_warned_if_the_gateway_has_no_journal(served: Served
     accepted = httpx.post(f"{served.url}/enqueue/nobody.home", timeout=60, trust_env=False)
     assert accepted.status_code == 202 and "--journal" in accepted.json()["warning"]
     assert httpx.delete(served.url + accepted.json()["url"], timeout=60, trust_env=False).status_code == 204
-
-
-def test_task_routes_warn_about_unknown_query_parameters(served: Served) -> None:
-    with httpx.Client(base_url=served.url, timeout=60, trust_env=False) as http:
-        accepted = http.post("/enqueue/nobody.home?dealy=60&keep=60")
-        url = accepted.json()["url"]
-        assert accepted.status_code == 202 and "['dealy']; expected id, delay" in accepted.headers["Palm-Warning"]
-        assert "['wiat']" in http.get(f"{url}?wiat=1").json()["warning"]
-        assert "['status']" in http.get("/tasks?status=failed").headers["Palm-Warning"]
-        assert r"\r\n\xfc" in http.get(f"{url}/result?%0D%0A%C3%BC=1").headers["Palm-Warning"]
-        assert "Palm-Warning" not in http.get("/tasks?state=failed&limit=1").headers
-        assert http.delete(url).status_code == 204

@@ -230,7 +230,7 @@ async def test_idle_stream_releases_the_memory_of_consumed_results(served: Serve
 )
 @in_loop
 async def test_websocket_cannot_repeat_a_live_stream(served: Served, tmp_path: Path, options, text) -> None:
-    """A client of an earlier release would do so, and a current one does if it was not yet told that it is live."""
+    """A client tries to if it does not support live streams, or was not yet told that this one is live."""
     feed = Feed(tmp_path, 1)
     async with connected(served) as client:
         await begin(client, feed, **options)

@@ -1,4 +1,4 @@
-"""`/metrics` on real processes, and with instances of earlier releases."""
+"""`/metrics` on real processes, and its totals."""
 
 from __future__ import annotations
 
@@ -9,12 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from palm.core.message import FunctionCounts, Instance, Peer, Pong
-from palm.gateway.metrics import exposition
+from palm.core.message import FunctionCounts, Peer, Pong
 from palm.runtime.client.activity import Activity
-from palm.runtime.client.cluster_totals import ClusterTotals
-from palm.runtime.client.observer import Observation
 from palm.runtime.client.survey import InstanceStatus
+from tests.core.nodes import published
 from tests.gateway.conftest import Served
 
 BOARD = Path(__file__).parents[2] / "deploy/grafana.json"
@@ -64,11 +62,11 @@ def test_the_grafana_dashboard_queries_only_existing_series(served: Served) -> N
         assert labels and labels <= set(re.findall(r'(\w+)="', given[1])), query
 
 
-def status(incarnation: str, ended: int, *, old: bool = False) -> InstanceStatus:
+def status(incarnation: str, ended: int) -> InstanceStatus:
     counts = FunctionCounts("f", ended, 0, 1, 10 * ended, 5 * ended, (0, ended))
-    instance = Instance(server="letters", peer=Peer(incarnation), address="", functions=("f",))
+    instance = published(server="letters", peer=Peer(incarnation), address="", functions=("f",))
     pong = Pong(1, in_flight=1, handled=ended)
-    return InstanceStatus(instance, pong, functions=() if old else (counts,))
+    return InstanceStatus(instance, pong, functions=(counts,))
 
 
 def test_totals_do_not_shrink_when_instances_exit() -> None:
@@ -88,14 +86,3 @@ def test_totals_do_not_shrink_when_instances_exit() -> None:
         seen.append((totals.by_function["letters", "f"].ended, totals.by_function["letters", "f"].in_flight))
     assert seen == [(0, 1), (10, 1), (15, 2), (16, 1), (16, 0), (18, 1), (18, 0)]
     assert totals.by_function["letters", "f"].by_length == (0, 18)
-
-
-def test_an_instance_of_an_earlier_release_is_counted_as_a_whole() -> None:
-    """Release 0.1.0 has no counts per function."""
-    totals = ClusterTotals()
-    for ended in (3, 7):
-        observation = Observation([status("old", ended, old=True)], {})
-        totals.record(observation, ended)
-    text = exposition(observation, totals)
-    assert read(text, "palm_messages_total", "") == 4
-    assert "palm_message_seconds_count" not in text

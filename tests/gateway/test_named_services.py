@@ -121,8 +121,7 @@ def test_only_a_live_stream_with_a_result_ends_as_unavailable(
 
 
 def test_without_the_option_only_a_warning_is_new(served: Served, request_of: Any) -> None:
-    """An abbreviation of `--grpc-port` still works too."""
-    plain = gateway(served.cluster, "--grpc", "0")
+    plain = gateway(served.cluster, "--grpc-port", "0")
     with grpc.insecure_channel(address(plain)) as channel:
         for version in 1, 1, 2, 3, 2:
             assert channel.unary_unary(f"/shop.v{version}.Ads/GetAds")(b"") == b""

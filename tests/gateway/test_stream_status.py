@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import socket
 import time
 from contextlib import closing
@@ -16,7 +15,7 @@ from palm.cli.main import main
 from palm.journal.urls import open_journal
 from tests.gateway.conftest import gateway
 from tests.gateway.test_prometheus import assert_on_scrapes, scrape
-from tests.released.test_together import RELEASES, released  # noqa: F401  # a fixture
+from tests.released.trees import COMMITS, PREVIOUS, copy_for_release, script_of
 from tests.support import behind_stream
 from tests.support.behind_stream import LATE_S, NAME, START
 from tests.support.cluster import START_S, Cluster, Running, cluster, wait_until
@@ -69,14 +68,15 @@ def test_command_and_metrics_show_a_stalled_stream(kind: str, tmp_path: Path, ca
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES[6:7])  # 0.7.0 has timers, but records no owner and no count
-def test_status_stays_true_while_releases_take_turns(released: str, tmp_path: Path, capsys) -> None:  # noqa: F811  # a fixture
-    url, old_script = f"sqlite:///{tmp_path}/journal.db", shutil.copy(SCRIPT, Path(released).parent)
-    with cluster() as made:
-        made.serve(script=f"{SCRIPT}:Sorter")
-        for count, script in (4, SCRIPT), (7, old_script), (9, SCRIPT):
+def test_status_of_a_stored_stream_stays_true_through_its_upgrades(run_folder: Path, tmp_path: Path, capsys) -> None:
+    url, uncounted = f"sqlite:///{tmp_path}/journal.db", COMMITS["0.7.0"]  # it stored no owner and no count
+    for count, release in (4, PREVIOUS), (6, uncounted), (7, ""), (8, PREVIOUS), (9, ""):
+        with cluster() as made:
+            command = script_of(release, run_folder)
+            script = copy_for_release(SCRIPT, command, tmp_path / str(count)) if release else SCRIPT
+            made.start("run", f"{script}:Sorter", script=command).wait_for("serves at")
             owner = feed(made, url, count, script)
             entry = json.loads(show(url, capsys, "--json"))
             assert [(stage["waiting"], stage["is_waiting_exact"]) for stage in entry["stages"]] == [(count - 1, True)]
-            assert (entry["owner"] and entry["owner"]["pid"]) == (owner.pid if script == SCRIPT else None)
+            assert (entry["owner"] and entry["owner"]["pid"]) == (None if release == uncounted else owner.pid)
             owner.kill()

@@ -10,7 +10,7 @@ from tests.gateway.conftest import gateway
 from tests.support.cluster import cluster
 
 
-def test_when_is_stored_or_refused_unless_it_is_the_callers_own_parameter(tmp_path: Path) -> None:
+def test_when_is_stored_or_refused(tmp_path: Path) -> None:
     with cluster() as made:
         url = gateway(made, "--journal", str(tmp_path / "journal.db")).url
         with httpx.Client(base_url=url, timeout=60, trust_env=False) as http:
@@ -23,6 +23,8 @@ def test_when_is_stored_or_refused_unless_it_is_the_callers_own_parameter(tmp_pa
             assert states == ["waiting", "waiting", "failed"]
 
             mistakes = [
+                "when=",
+                "when=today",
                 "when=failure",
                 "when=FAILED",
                 "when=fail",
@@ -34,7 +36,6 @@ def test_when_is_stored_or_refused_unless_it_is_the_callers_own_parameter(tmp_pa
             for mistake in mistakes:
                 assert http.post(f"/enqueue/shop.refund?after=ship&{mistake}").status_code == 400, mistake
 
-            harmless = [f"after=ship&when={value}" for value in ("today", "", "None", "success")]
-            for query in "when=today", "when=ended", *harmless:
-                answer = http.post(f"/enqueue/shop.refund?{query}")
-                assert answer.status_code == 202 and "ignored" in answer.json()["warning"], query
+            for query in "when=today", "when=ended", "limit=2", "key=k&limit=many":
+                assert http.post(f"/enqueue/shop.refund?{query}").status_code == 400, query
+            assert len(http.get("/tasks").json()) == 4

@@ -38,19 +38,20 @@ from palm.core.event import (
     SourceEnded,
     Tick,
 )
-from palm.core.message import Batch, Control, Instance, Payload, Peer, Ping, Pong, Status
+from palm.core.message import Batch, Control, Payload, Peer, Ping, Pong, Status
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.testing.harness import Harness, items
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.fold import TABLE_CODEC
+from tests.core.nodes import published
 
 MS = 1_000_000
 ROUTE = ["one.clean", "two.count"]
 CLIENT = Peer("client-000000000")
 INSTANCES = {
-    server: Instance(
+    server: published(
         server=server, peer=Peer(f"{server}-000000000000"), address=f"sim://{server}:1", functions=(name,), slots=(2,)
     )
     for server, name in (("one", "clean"), ("two", "count"))

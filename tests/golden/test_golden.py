@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from palm.core.release import RELEASE
 from tests.golden.exchange import Exchange
 
 TRACE = Path(__file__).with_name("two_stages_one_retry.txt")
@@ -18,7 +19,7 @@ def two_stages_one_retry() -> str:
     table.
     """
     lines = Exchange(loses=lambda frame: frame == 1).run(7 * SECOND)
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines).replace(RELEASE, "RELEASE") + "\n"
 
 
 def test_two_stages_and_one_retry_match_the_golden_trace() -> None:

@@ -3,7 +3,7 @@ import java.math.*;
 import java.time.*;
 import java.util.*;
 
-/** A server with every type that release 0.4.0 supports. It also compiles with that release. */
+/** A server with the basic types. It also compiles with the previous release. */
 public class Records {
     enum Size { SMALL, LARGE }
 

@@ -41,13 +41,6 @@ public class Typed {
             return value + "!";
         }
 
-        /** This method and the next cannot be served, but are not public. */
-        @PalmFunction
-        private void forgotten(byte[] payload) {}
-
-        @PalmFunction(name = "upper")
-        void shadow(byte[] payload) {}
-
         @PalmFunction
         byte[] hidden(byte[] payload) {
             return payload;
@@ -163,6 +156,21 @@ public class Typed {
         }
     }
 
+    /** Only methods that are not public have problems. */
+    public static class PartlyServable {
+        @PalmFunction
+        public void fine(byte[] payload) {}
+
+        @PalmFunction
+        private void secret(byte[] payload) {}
+
+        @PalmFunction
+        void thread(List<Thread> payload) {}
+
+        @PalmFunction
+        protected void unnamed(int a, int b) {}
+    }
+
     public static class Unservable {
         @PalmFunction
         private void secret(byte[] payload) {}
@@ -218,6 +226,7 @@ public class Typed {
             case "squares" -> Palm.serve(Squares::new);
             case "fork" -> Palm.serve(Fork::new);
             case "meet" -> Palm.serve(Meet::new);
+            case "partly" -> Palm.serve(PartlyServable::new);
             case "unservable" -> Palm.serve(Unservable::new);
             default -> callShop(arguments[0]);
         }

@@ -8,7 +8,7 @@ import java.math.BigDecimal;
 import java.time.*;
 import java.util.*;
 
-/** The server of test_json.py. It adds to Records the types that release 0.4.0 could not serve. */
+/** The server of test_json.py. It adds to Records the less common types. */
 public class Values extends Records implements Identified<UUID> {
     @Retention(RetentionPolicy.RUNTIME)
     @Target(ElementType.TYPE_USE)

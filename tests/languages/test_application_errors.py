@@ -17,7 +17,7 @@ from tests.gateway.blog import Blog, NoSuchPosting
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.test_application_errors import BLOG, STATUSES
 from tests.languages.conftest import HERE, JAVA_COMMAND, compile_programs
-from tests.released.test_gateway_against_releases import script_of
+from tests.released.trees import PREVIOUS
 from tests.support.cluster import cluster
 from tests.support.tools import require
 
@@ -116,22 +116,10 @@ def test_client_catches_it_from_calls_streams_jobs_and_tasks(
 
 
 @pytest.mark.long
-def test_released_instance_reports_an_ordinary_failure(program: list[str], run_folder: Path) -> None:
-    with cluster() as made, Client(made.endpoint, timeout=60) as client:
-        made.start("run", f"exec: {shlex.join(program)}", script=script_of("d30bc01d", run_folder)).wait_for(
-            "serves at"
-        )
-        error = failure_of(client, "get", status=404)
-        assert (type(error), error.kind, error.definite) == (HandlerFailed, "NoSuchDraft", True)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["c0e285a0", "d30bc01d"], ids=["0.5.0", "0.9.0"])
-def test_released_clients_do_not_take_it_for_the_gateways_own_status(
-    served: Served, classes: str, release: str, tmp_path: Path
+def test_previous_clients_do_not_take_it_for_the_gateways_own_status(
+    served: Served, classes: str, tmp_path: Path
 ) -> None:
-    """Release 0.5.0 is the first whose clients use HTTP, for tasks."""
-    command = [require("git"), "-C", HERE.parents[1], "archive", release, "java/src/main", "javascript"]
+    command = [require("git"), "-C", HERE.parents[1], "archive", PREVIOUS, "java/src/main", "javascript"]
     archive = subprocess.run(command, capture_output=True)
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")

@@ -161,7 +161,6 @@ def test_tree_or_path_is_one_result_although_it_is_iterable(client: Client) -> N
 
 @pytest.mark.parametrize("function", ["elements", "untypedTree", "branches"])
 def test_array_node_is_a_result_for_each_element(client: Client, function: str) -> None:
-    """Programs for 0.5.0 stream these results, or pass them to the next stage."""
     for array in ([], [[1]], [{"a": 1}, "x", None, 2.5]):
         assert [json.loads(result) for result in client.stream(f"values.{function}", array)] == array
 

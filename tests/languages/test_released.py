@@ -1,4 +1,4 @@
-"""Programs and instances of earlier releases, taken from the git history, together with the current ones."""
+"""The Java and JavaScript libraries of the previous release with the current instances, and the reverse."""
 
 from __future__ import annotations
 
@@ -6,152 +6,113 @@ import json
 import re
 import shlex
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from palm import Client, HandlerFailed, MessageFailed
+from palm import Client, MessageFailed
+from palm.core.release import OLDEST_PEER, RELEASE, old_peer_refusal
 from palm.payloads.codecs import encode_value
-from tests.gateway.conftest import gateway
-from tests.gateway.test_live_streams import TICKER
-from tests.gateway.ticker import Feed
 from tests.languages.callers import caller_process
-from tests.languages.conftest import HERE, JAVA, JAVA_COMMAND
+from tests.languages.conftest import HERE, JAVA, JAVA_COMMAND, compile_programs
 from tests.languages.generated_values import Generator, paths_in, replaced
 from tests.languages.test_typed import simulated_client
+from tests.released.trees import COMMITS, PREVIOUS, extract, script_of
 from tests.support.cluster import cluster
 from tests.support.tools import require
 
-RELEASES = {
-    "0.2.0": "111f6cd",
-    "0.4.0": "b3be1ae2",
-    "0.5.0": "c0e285a0",
-    "0.6.0": "22b156fa",
-    "0.7.0": "24c9d519",
-    "0.8.0": "2e9dc402",
-    "0.9.0": "d30bc01d",
-    "0.10.0": "4063a9e8",
-    "0.11.0": "05a6e51a",
-    "0.12.0": "95bdca75",
-    "0.13.0": "17c15eb6",
-    "0.14.0": "5bec54d8",
-    "0.15.0": "7a91420c",
-}
-OLDEST = pytest.mark.parametrize("released", ["0.2.0"], indirect=True, scope="module")
-NEWEST = pytest.mark.parametrize("released", ["0.4.0"], indirect=True, scope="module")
-"""The last release with its own JSON code, and without `rate`, `max_backoff` and `Retry`."""
-
-pytestmark = pytest.mark.long
+LANGUAGES = pytest.mark.parametrize("language", ["java", "node"])
+LIBRARIES = pytest.mark.parametrize("library", ["previous java", "current java", "previous node"])
 
 
-@pytest.fixture(scope="module", params=RELEASES)
-def released(request: pytest.FixtureRequest, classes: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The release's files, with its Java library compiled into `library` and its test programs into `programs`."""
-    folder = tmp_path_factory.mktemp("released")
-    paths = "palm", "java", "javascript", "tests/languages"
-    archive = subprocess.run(
-        [require("git"), "-C", HERE.parents[1], "archive", RELEASES[request.param], *paths], capture_output=True
-    )
-    if archive.returncode:
-        pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    sources = [*folder.glob("java/src/main/**/*.java"), *folder.glob("tests/languages/*.java")]
-    subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-d", folder / "programs", *sources], check=True)
+@pytest.fixture(scope="module")
+def previous(classes: str, run_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The previous release's files, with its Java library compiled into `library` and its programs into `programs`."""
+    script_of(PREVIOUS, run_folder)  # skips the test if the history lacks the release
+    folder = tmp_path_factory.mktemp("previous")
+    extract(PREVIOUS, folder, "java", "javascript", "tests/languages")
+    typed = folder / "tests/languages/Typed.java"
+    unservable = r"@PalmFunction.*\s+(private )?void (forgotten|shadow)\(.*"  # the current library refuses these
+    typed.write_text(re.sub(unservable, "", typed.read_text()))
+    programs = [folder / f"tests/languages/{name}.java" for name in ("Odd", "Caller", "Typed", "Records")]
+    compile_programs(jackson_of(classes), folder / "programs", *folder.glob("java/src/main/**/*.java"), *programs)
     (folder / "library").mkdir()
     (folder / "programs/io").rename(folder / "library/io")
-    (folder / "released.py").write_text("import runpy\nrunpy.run_module('palm', run_name='__main__')\n")
     return folder
 
 
-@OLDEST
-@pytest.mark.parametrize("library", ["released java", "current java", "released node"])
-def test_released_programs_work_with_current_instances(released: Path, classes: str, library: str) -> None:
-    """The Java programs also run with the current library, without being compiled again."""
-    java = [*JAVA_COMMAND, "-cp", f"{released}/programs:{classes if 'current' in library else released / 'library'}"]
-    server, caller = [*java, "Odd"], [*java, "Caller"]
+def jackson_of(classes: str) -> str:
+    return classes.partition(":")[2]
+
+
+def previous_program(name: str, library: str, previous: Path, classes: str) -> list[str]:
+    """Return the command of a program of the previous release. Java's is not compiled again for the current library."""
     if "node" in library:
-        server, caller = ([require("node"), f"{released}/tests/languages/{name}.mjs"] for name in ("odd", "caller"))
+        return [require("node"), f"{previous}/tests/languages/{name.lower()}.mjs"]
+    path = classes if "current" in library else f"{previous}/library:{jackson_of(classes)}"
+    return [*JAVA_COMMAND, "-cp", f"{previous}/programs:{path}", name]
+
+
+def current_program(name: str, language: str, classes: str) -> list[str]:
+    if language == "node":
+        return [require("node"), f"{HERE}/{name.lower()}.mjs"]
+    return [*JAVA_COMMAND, "-cp", classes, name]
+
+
+def assert_programs_work(program: Callable[[str], list[str]], script: str = "") -> None:
+    """Run servers and clients with the `palm run` and the gateway of `script`, or else of the working tree."""
+    palm = {"script": script} if script else {}
     with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
-        for name in ("odd", "other"):
-            deployment.serve("--name", name, script=f"exec: {shlex.join(server)}")
+        odd, typed = shlex.join(program("Odd")), shlex.join(program("Typed"))
+        for arguments in [f"exec: {odd}"], [f"exec: {odd}", "--name", "other"], [f"exec: {typed} shop"]:
+            deployment.start("run", *arguments, **palm).wait_for("serves at")
         assert client.call("odd.asks", b"tar") == b"tar HandlerFailed tar 4 a x 1 None 1"
         assert list(client.stream("odd.words", b"two boats", headers={"user": "ann"})) == [b"two", b"boats"]
-        url = gateway(deployment).url
-        for mode in ("job", "calls"):
-            called = subprocess.run([*caller, url, "", mode, "odd.echo"], input=b"x\n", capture_output=True, timeout=60)
-            assert called.stdout.startswith(b"0 x\n"), called.stderr
+        line = deployment.start("gateway", "--port", "0", **palm).wait_for("serves at")
+        url = line.partition("serves at ")[2].split()[0]
+        with caller_process(program("Caller")) as callers:
+            for mode in ("job", "calls"):
+                assert callers.run(url, mode, "odd.echo", lines=["x"])[0] == "0 x"
+        printed = subprocess.check_output([*program("Typed"), url], text=True, timeout=120)
+        assert printed.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
 
 
-@NEWEST
-@pytest.mark.parametrize("language", ["java", "node"])
-def test_released_clients_are_refused_before_a_live_generator_runs(
-    released: Path, language: str, tmp_path: Path
-) -> None:
-    """Released clients would keep all results of a live stream, and resend its message after a failover."""
-    command = [*JAVA_COMMAND, "-cp", f"{released}/programs:{released}/library", "Caller"]
-    if language == "node":
-        command = [require("node"), f"{released}/tests/languages/caller.mjs"]
-    feed = Feed(tmp_path, 1)
-    with cluster() as deployment, caller_process(command) as callers:
-        deployment.serve(script=TICKER)
-        [error] = callers.run(gateway(deployment).url, "stream", "ticker.numbers", lines=[feed.request])
-    assert error.startswith("-1 ") and "upgrade" in error and feed.runs == 0
+@pytest.mark.long
+@LIBRARIES
+def test_previous_programs_work_with_current_instances(previous: Path, classes: str, library: str) -> None:
+    assert_programs_work(lambda name: previous_program(name, library, previous, classes))
 
 
-@NEWEST
-@pytest.mark.parametrize("library", ["released java", "current java", "released node"])
-def test_released_typed_programs_work_with_current_instances(released: Path, classes: str, library: str) -> None:
-    path = f"{released}/programs:{classes if 'current' in library else released / 'library'}"
-    program = [*JAVA_COMMAND, "-cp", path, "Typed"]
-    if "node" in library:
-        program = [require("node"), f"{released}/tests/languages/typed.mjs"]
+@pytest.mark.long
+@LANGUAGES
+def test_current_programs_work_with_previous_instances(classes: str, language: str, run_folder: Path) -> None:
+    assert_programs_work(lambda name: current_program(name, language, classes), script_of(PREVIOUS, run_folder))
+
+
+@pytest.mark.long
+@LANGUAGES
+def test_library_refuses_an_instance_with_an_older_revision(classes: str, language: str, run_folder: Path) -> None:
+    command, script = shlex.join(current_program("Odd", language, classes)), script_of(COMMITS["0.4.0"], run_folder)
+    version = RELEASE.replace(".dev0", "-SNAPSHOT" if language == "java" else "-dev.0")
     with cluster() as deployment:
-        deployment.serve(script=f"exec: {shlex.join(program)} shop")
-        called = subprocess.check_output([*program, gateway(deployment).url], text=True, timeout=120)
-        assert called.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
+        running = deployment.start("run", f"exec: {command}", script=script)
+        assert running.wait() != 0
+        assert old_peer_refusal("`palm run`").replace(RELEASE, version) in running.output
 
 
-@NEWEST
-def test_released_instance_and_gateway_run_current_typed_programs(released: Path, classes: str) -> None:
-    program, script = [*JAVA_COMMAND, "-cp", classes, "Typed"], str(released / "released.py")
-    with cluster() as deployment:
-        deployment.start("run", f"exec: {shlex.join(program)} shop", script=script).wait_for("serves at")
-        line = deployment.start("gateway", "--port", "0", script=script).wait_for("serves at")
-        called = subprocess.check_output([*program, line.partition("serves at ")[2].split()[0]], text=True, timeout=120)
-        assert called.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
+@pytest.mark.parametrize(
+    ("file", "suffix"), [("java/src/main/java/io/palm/Release.java", "-SNAPSHOT"), ("javascript/release.js", "-dev.0")]
+)
+def test_library_names_this_release_and_the_oldest_peer(file: str, suffix: str) -> None:
+    source = (JAVA.parent / file).read_text()
+    assert f'VERSION = "{RELEASE.replace(".dev0", suffix)}";' in source and f'OLDEST_PEER = "{OLDEST_PEER}";' in source
 
 
-@OLDEST
-@pytest.mark.parametrize("language", ["java", "node"])
-def test_released_instance_runs_current_programs_but_refuses_a_ttl(released: Path, classes: str, language: str) -> None:
-    """That release would otherwise ignore the ttl."""
-    command = [*JAVA_COMMAND, "-cp", classes, "Odd"] if language == "java" else [require("node"), str(HERE / "odd.mjs")]
-    with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
-        deployment.start("run", f"exec: {shlex.join(command)}", script=str(released / "released.py")).wait_for(
-            "serves at"
-        )
-        assert int(client.call("odd.naps", b"0")) > 0
-        assert json.loads(client.call("odd.identity", b""))["id"].endswith("/0")
-        with pytest.raises(HandlerFailed, match="newer than release 0.2.0"):
-            client.call("odd.expires", b"x")
-
-
-@NEWEST
-@pytest.mark.parametrize("language", ["java", "node"])
-def test_released_instance_refuses_the_options_that_it_would_ignore(
-    released: Path, classes: str, language: str
-) -> None:
-    command = [*JAVA_COMMAND, "-cp", classes, "Table"] if language == "java" else [require("node"), f"{HERE}/table.mjs"]
-    with cluster() as deployment:
-        running = deployment.start("run", f"exec: {shlex.join(command)}", script=str(released / "released.py"))
-        assert running.wait() != 0 and "newer than release 0.4.0" in running.output
-
-
-@pytest.mark.parametrize("release", list(RELEASES)[list(RELEASES).index("0.4.0") :])
-def test_public_records_keep_their_components(release: str) -> None:
+def test_public_records_keep_their_components() -> None:
     """A record pattern lists all components, so it does not compile once another has been added."""
     print_files = [require("git"), "-C", JAVA / "src/main", "grep", "-h", ""]
-    earlier = subprocess.run([*print_files, RELEASES[release]], capture_output=True, text=True)
+    earlier = subprocess.run([*print_files, PREVIOUS], capture_output=True, text=True)
     if earlier.returncode:
         pytest.skip(f"the history here does not have the release: {earlier.stderr.strip()}")
     before, now = (
@@ -161,11 +122,9 @@ def test_public_records_keep_their_components(release: str) -> None:
     assert before and before - now == set()
 
 
-@NEWEST
-def test_java_accepts_and_writes_the_same_json_as_before_jackson(released: Path, classes: str, tmp_path: Path) -> None:
+@pytest.mark.long
+def test_java_accepts_and_writes_the_same_json_as_the_previous_release(previous: Path, classes: str) -> None:
     """Valid values are corrupted in one place, by other values and by raw text."""
-    library = released / "library"
-    subprocess.run(["javac", "-cp", library, "-d", tmp_path, HERE / "Records.java"], check=True)
     texts = ["1.0", "1e2", "-0", "1e999", "1e39", "128", "1" * 4300, "1" * 4301, "NaN", "01", "[" * 200 + "]" * 200]
     texts += ["[" * 300 + "]" * 300, '"\\ud800"', '{"value":"a","more":{"value":1}}']
     texts += ['{"value":"a","value":"b"}', '{"value":1,"value":"b"}', '{"value":"a","value":1}']
@@ -189,8 +148,8 @@ def test_java_accepts_and_writes_the_same_json_as_before_jackson(released: Path,
         cases |= {("repeated keys", len(cases) + i): generate.with_repeated_keys(value) for i in range(50)}
     payloads = list(cases.values())
     seen = []
-    for path in (f"{tmp_path}:{library}", classes):
-        with simulated_client([*JAVA_COMMAND, "-cp", path, "Records"], "records") as client:
+    for library in "previous java", "current java":
+        with simulated_client(previous_program("Records", library, previous, classes), "records") as client:
             outcomes = client.map(payloads, "records.all", ordered=True, errors="yield")
             seen.append([type(one) if isinstance(one, MessageFailed) else one for one in outcomes])
     assert [case for case, before, after in zip(cases, *seen, strict=True) if before != after] == []

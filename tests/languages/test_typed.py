@@ -207,6 +207,13 @@ def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str
         assert f"cannot serve Unservable.{problem}" in str(caught.value)
 
 
+def test_java_server_does_not_start_if_a_method_that_is_not_public_cannot_be_served(classes: str) -> None:
+    with pytest.raises(BadRequest) as caught:
+        simulated([*JAVA_COMMAND, "-cp", classes, "Typed", "partly"])
+    for method in "secret", "thread", "unnamed":
+        assert f"cannot serve PartlyServable.{method}: " in str(caught.value)
+
+
 def test_java_server_is_found_through_subclasses_interfaces_and_proxies(classes: str) -> None:
     found = subprocess.check_output([*JAVA_COMMAND, "-cp", classes, "io.palm.Discovery"], text=True)
     assert found.splitlines() == [

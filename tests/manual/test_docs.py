@@ -56,20 +56,10 @@ def prose(page: Path) -> str:
     return _BLOCK.sub("", page.read_text(encoding="utf-8"))
 
 
-def has_moved(page: Path) -> bool:
-    """Whether the page is an old address, kept because a released message or docstring names it."""
-    return page.suffix == ".md" and page.read_text(encoding="utf-8").startswith("This page has moved")
-
-
-def current_pages(folder: Path) -> list[Path]:
-    return [page for page in folder.glob("*.md") if not has_moved(page)]
-
-
 @cache
 def anchors(page: Path) -> set[str]:
-    """Return a page's heading anchors as GitHub generates them, and those that it keeps for old links."""
-    generated = {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in _HEADING.findall(prose(page))}
-    return generated | set(re.findall(r'<a id="([\w-]+)">', prose(page)))
+    """Return a page's heading anchors as GitHub generates them."""
+    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in _HEADING.findall(prose(page))}
 
 
 # -- links ------------------------------------------------------------------------------------------------------------
@@ -84,8 +74,7 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
             continue
         file, _, anchor = link.partition("#")
         target = (page.parent / file).resolve() if file else page
-        is_current = target.exists() and not has_moved(target)
-        if not is_current or (anchor and anchor not in anchors(target)):
+        if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(link)
     assert broken == []
 
@@ -93,7 +82,7 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
 def test_the_contents_lead_to_every_page() -> None:
     """The website builds its sidebar from these links."""
     docs = ROOT / "docs"
-    pages = current_pages(docs) + current_pages(docs / "internals")
+    pages = [*docs.glob("*.md"), *docs.glob("internals/*.md")]
     linked = set(_LINK.findall(prose(docs / "index.md")))
     assert {str(page.relative_to(docs)) for page in pages} - linked == {"index.md"}
     assert "docs/index.md" in _LINK.findall(prose(ROOT / "README.md"))
@@ -236,7 +225,7 @@ def test_example_of_the_page_on_simulated_services_passes() -> None:
 def test_the_index_leads_to_every_page_of_the_reference() -> None:
     """The website builds its sidebar from these links."""
     linked = set(_LINK.findall(prose(ROOT / "docs" / "api.md")))
-    assert {f"reference/{page.name}" for page in current_pages(api.REFERENCE)} <= linked
+    assert {f"reference/{page.name}" for page in api.REFERENCE.glob("*.md")} <= linked
 
 
 @pytest.mark.parametrize("page", sorted(api.REFERENCE.glob("*.md")), ids=name_of)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -11,6 +13,10 @@ import pytest
 
 from palm.errors import BadRequest
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore, default_folder
+from tests.released.stored.test_first_release import LETTER
+from tests.released.trees import PREVIOUS, released
+
+__all__ = ["released"]  # a fixture
 
 ROUTE = ["a.split", {"even": ["b.f"], "odd": ["c.g", "d.h"]}, "e.join"]
 
@@ -120,3 +126,30 @@ def test_listing_skips_payloads_and_purging_shrinks_the_file(tmp_path: Path) -> 
     assert letters.remove([stored.id for stored in headings[1:]]) == 7
     assert letters.path.stat().st_size < 2_000_000
     assert letters.all()[0].letter == letter(0, bytes(1_000_000))
+
+
+def test_read_only_file_without_the_column_headers_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = DeadLetterStore(str(tmp_path), "palm")
+    with closing(sqlite3.connect(store.path)) as file:
+        file.executescript(LETTER)
+    with monkeypatch.context() as read_only:  # the file's mode would not stop root
+        read_only.setattr(store, "_open", lambda: sqlite3.connect(f"file:{store.path}?mode=ro", uri=True))
+        [stored] = store.all()
+    assert (stored.id, stored.letter.payload, stored.headers) == (7, b"bad", {})
+    assert store.remove([7]) == 1 and store.all() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_previous_release_shares_an_upgraded_file(tmp_path: Path, released: str) -> None:
+    store = DeadLetterStore(str(tmp_path), "palm")
+    with closing(sqlite3.connect(store.path)) as file:
+        file.executescript(LETTER)
+    store.save("me", 3, [letter(5)])
+    assert len(store.all()) == 2
+    program = (
+        "import sys; from palm.messaging.dead_letters.file_store import DeadLetterStore; "
+        "store = DeadLetterStore(sys.argv[1], 'palm'); store.save('old', 1, [one.letter for one in store.all()])"
+    )
+    subprocess.run([sys.executable, "-c", program, tmp_path], cwd=Path(released).parent, check=True)
+    assert [(stored.letter.sequence, stored.headers) for stored in store.all()] == [(4, {}), (5, {})] * 2

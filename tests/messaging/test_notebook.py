@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from palm import Client
-from palm.core.message import Instance, Peer
+from palm.core.message import Peer
 from palm.messaging.notebook import Cluster
 from palm.runtime.client.survey import InstanceStatus
+from tests.core.nodes import published
 from tests.support.cluster import cluster, wait_until
 
 EVIL = "<img src=x onerror=alert(1)>\u202e"
@@ -16,7 +17,7 @@ def test_client_job_and_cluster_are_displayed() -> None:
     with cluster() as real_cluster:
         real_cluster.serve()
         client = Client(real_cluster.endpoint)
-        assert "<p>client: not connected yet" in client._repr_html_() and not client._palm_core.is_connected
+        assert "<p>client: not connected yet" in client._repr_html_() and not client._core.is_connected
         with client:
             job = client.job([b"0", b"600"], ["letters.echo", "letters.doze"])
             assert "<td>letters.echo → letters.doze</td><td>not submitted</td><td>0</td>" in job._repr_html_()
@@ -41,6 +42,6 @@ def test_client_job_and_cluster_are_displayed() -> None:
 
 def test_remote_text_is_escaped() -> None:
     """A host name can contain HTML."""
-    instance = Instance(server="letters", peer=Peer("one"), address=EVIL, functions=(), host=EVIL)
+    instance = published(server="letters", peer=Peer("one"), address=EVIL, functions=(), host=EVIL)
     output = Cluster([InstanceStatus(instance)])._repr_html_()
     assert "<img" not in output and "\u202e" not in output and output.count("&lt;img src=x onerror=alert(1)&gt;") == 2

@@ -185,7 +185,7 @@ def test_middleware_runs_once_around_a_run_and_its_headers_reach_the_function(si
 
     ended: list[object] = []
     client = sim.client()
-    client._palm_core.middleware = (middleware,)
+    client._core.middleware = (middleware,)
     assert results(client.run("job", ["a"], "work.upper", returns=str, headers={"suffix": "?"})) == ["A?!"]
     assert ended == [("work.upper",)]
 

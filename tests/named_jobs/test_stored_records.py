@@ -1,4 +1,4 @@
-"""The records in `palm_stream_states` keep their numbers and formats, because releases share journals."""
+"""The records in `palm_stream_states` keep their numbers and formats, so that stored jobs stay readable."""
 
 import msgspec
 import pytest
@@ -18,7 +18,7 @@ from palm.wire.source_record import NO_RECORD
 
 NO_TOTALS = {"files": 0, "rows": 0, "sent": 0, "retries": 0}
 RELEASED_RUNS = {"files": 0, "rows": 0, "last": NO_TOTALS, "before_last": NO_TOTALS, "finisher": ""}
-"""The keys that 0.8.0 writes. It ignores any others."""
+"""The keys that 0.8.0 has stored."""
 
 
 def plain(value):

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from palm import Client
-from palm.core.message import Batch, Header, Hello, JobId, Peer, Ping, Pong
+from palm.core.message import Batch, Header, JobId, Peer, Ping, Pong
 from palm.core.route import parse_route
 from palm.dev_registry.registry import EmbeddedRegistry
 from palm.net.etcd.registry import EtcdRegistry
@@ -26,6 +26,7 @@ from palm.runtime.server_instance import ServerInstance
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack
+from tests.core.nodes import hello_to
 from tests.support.examples import scaled
 from tests.support.peer_id import new_peer
 
@@ -99,7 +100,7 @@ def _valid_frames(running: RunningServer) -> list[bytes]:
     attacker_id = Peer("attacker-0123456789")
     header = Header(JobId(attacker_id, 1, 1), parse_route("target.echo"), 0)
     frames = list(Codec().encode([Batch(header, 0, [0, 1, 2], [b"a", b"b" * 300, b""])]))
-    hello = encode_control(Hello(1, running.serving.node.peer, "palm", "attacker"))
+    hello = encode_control(hello_to(running.serving.node.peer))
     return [frames[0][0], hello]
 
 

@@ -13,6 +13,7 @@ from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Arrived, TransportCounters
 from palm.wire.codec import MAX_TABLE_BYTES
+from palm.wire.fragments import Fragmenter
 from tests.conformance.ports.transport import Inbox
 from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S
 from tests.support.zmq_world import ZmqWorld, new_peer
@@ -48,7 +49,7 @@ def test_frame_is_delivered_when_a_send_consumes_the_read_signal() -> None:
         readable, _, _ = select.select([channel.socket.fileno()], [], [], 5)
         assert readable, "the frame never arrived"
         while select.select([channel.socket.fileno()], [], [], 0)[0]:
-            channel.try_send((b"eats the signal",), SendBacklog(1 << 20))
+            channel.try_send((b"eats the signal",), SendBacklog(1 << 20), Fragmenter())
         assert await ZmqWorld().run_until(lambda: bool(inbox.arrivals), WAIT_TIMEOUT_S)
         assert inbox.arrivals == [Arrived(PEER, [(b"arrives",)])]
 

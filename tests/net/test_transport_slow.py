@@ -7,8 +7,7 @@ from contextlib import aclosing
 
 import zmq
 
-from palm.ports.transport import Peer
-from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, can_reassemble
+from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES
 from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S, arrived
 from tests.support.planted import planted
 from tests.support.proxy import LinkProxy
@@ -93,27 +92,20 @@ def test_split_payload_has_size_limits() -> None:
     asyncio.run(run())
 
 
-def test_older_release_gets_the_payload_unsplit() -> None:
-    """The peer id of an older release does not advertise support for joining parts."""
-
+def test_large_payload_travels_in_parts() -> None:
     async def run() -> None:
         async with ZmqWorld() as world:
-            server = await world.member("server")
+            server, peer = await world.member("server"), new_peer("reader")
             address = server.transport.bind()
-            with zmq.Context() as context:
-                for peer, parts in (
-                    (Peer("earlier-0123456789"), 2),
-                    (new_peer("now"), 2 + (len(LARGE) - 1) // PART_BYTES),
-                ):
-                    with context.socket(zmq.DEALER) as socket:
-                        socket.linger = 0
-                        socket.routing_id = peer.encode()
-                        socket.connect(address)
-                        socket.send(b"hello")
-                        await arrived(world, server, peer, [(b"hello",)])
-                        server.transport.send(peer, (b"large", LARGE))
-                        got = await asyncio.to_thread(socket.recv_multipart)
-                        assert got[0] == b"large" and b"".join(got[1:]) == LARGE
-                        assert len(got) == parts and can_reassemble(peer) is (parts > 2)
+            with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
+                socket.linger = 0
+                socket.routing_id = peer.encode()
+                socket.connect(address)
+                socket.send(b"hello")
+                await arrived(world, server, peer, [(b"hello",)])
+                server.transport.send(peer, (b"large", LARGE))
+                got = await asyncio.to_thread(socket.recv_multipart)
+                assert got[0] == b"large" and b"".join(got[1:]) == LARGE
+                assert len(got) == 2 + (len(LARGE) - 1) // PART_BYTES
 
     asyncio.run(run())

@@ -14,7 +14,6 @@ import psutil
 import pytest
 
 from palm import Client
-from palm.cli.main import make_parser
 from tests.process.test_restarts import never_without_instance, stop_cleanly
 from tests.support.cluster import LETTERS, START_S, Cluster, Running, cluster, is_alive, wait_gone, wait_until
 from tests.support.examples import seeds
@@ -325,7 +324,3 @@ def test_macos_is_refused(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support/mac"))
     running = app.cluster.start("run", "--workers", "2", "--preload", script=str(app.file), fresh=True)
     assert running.wait() == 2 and "needs Linux" in running.output
-
-
-def test_abbreviation_of_port_keeps_its_meaning() -> None:
-    assert make_parser(["run"]).parse_args(["run", "a.py", "--p", "7"]).port == 7

@@ -401,12 +401,12 @@ def test_secret_key_never_leaves_the_process(
 
 
 @pytest.mark.long
-def test_older_release_is_told_why_it_cannot_serve(users: Etcd, ledger: Running) -> None:
-    """An older instance sees a secure one as another kind of server under the same name."""
+def test_secure_instance_publishes_its_kind_with_a_prefix(users: Etcd, ledger: Running) -> None:
+    """Release 0.16.0 compares that text when it claims the server's name."""
     with member(users, "caller") as caller:
         [instance] = caller.instances()
     key = f"/palm/palm/instances/ledger/{instance.peer}"
     record = json.loads(users.etcdctl("get", key, "--print-value-only", user=f"root:{ROOT_PASSWORD}"))
     kind = users.etcdctl("get", "/palm/palm/kinds/ledger", "--print-value-only", user=f"root:{ROOT_PASSWORD}")
     assert record["kind"] == kind.strip() == "secure RegisteredServer" and instance.kind == "RegisteredServer"
-    assert "this release of PALM too old" in record["host"] and "too old" not in instance.host
+    assert record["host"] == instance.host

@@ -18,7 +18,7 @@ import pytest
 
 import palm
 from palm.process.palm_command import command, environment
-from tests.released.test_together import released
+from tests.released.trees import released
 from tests.support import forked
 from tests.support.cluster import wait_until
 from tests.support.forking_cluster import forking_cluster
@@ -266,7 +266,7 @@ def test_crash_at_import_is_not_the_crash_of_the_task():
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "release", ["334e9b3d", "b3be1ae2", "c0e285a0", "95bdca75", "17c15eb6", "5bec54d8", "7a91420c"]
+    "release", ["334e9b3d", "b3be1ae2", "c0e285a0", "95bdca75", "17c15eb6", "5bec54d8", "7a91420c", "7f0e7223"]
 )
 def test_journal_of_an_earlier_release_is_not_upgraded(production, released, tmp_path, monkeypatch):
     monkeypatch.setenv("PALM_JOURNAL", str(tmp_path / "old.db"))

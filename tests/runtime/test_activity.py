@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.message import FunctionCounts, Instance, Peer, Pong
+from palm.core.message import FunctionCounts, Peer, Pong
 from palm.runtime.client.activity import RATE_WINDOW_S, Activity, FunctionRate, last_errors, quantile_ms
 from palm.runtime.client.survey import InstanceStatus
+from tests.core.nodes import published
 
 
 def status(name: str, *counts: FunctionCounts, responds: bool = True, pong: Pong = Pong(1)) -> InstanceStatus:
-    instance = Instance(server="one", peer=Peer(name), address="", functions=("f",))
+    instance = published(server="one", peer=Peer(name), address="", functions=("f",))
     return InstanceStatus(instance, pong, functions=counts if responds else None)
 
 
@@ -63,9 +64,6 @@ def test_work_is_counted_once_as_instances_come_go_and_fall_silent() -> None:
     assert grown == FunctionCounts("f", 9, 0, 6, 90, 45, (1, 5, 3))
     assert record(status("a", responds=False)) == grown._replace(in_flight=0)
     assert record(status("a", f(16, 10, 6))).ended == 10
-    for handled in (7, 9):
-        record(status("old", pong=Pong(1, handled=handled, failed=handled - 6, in_flight=3)))
-    assert totals.by_function["one", ""] == FunctionCounts("", 9, 3, 3), "its release counts all functions together"
 
 
 def test_a_quantile_lies_within_its_bucket() -> None:

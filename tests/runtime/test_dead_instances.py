@@ -9,11 +9,11 @@ import pytest
 from msgspec import structs
 
 from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
-from palm.core.message import Instance
 from palm.runtime.driver import Driver
 from palm.runtime.registry.dead_instances import PRESUMED_DEAD_NS, DeadInstances
 from palm.sim.world import World
 from palm.wire.record import instance_key, leader_key
+from tests.core.nodes import published
 from tests.runtime.test_driver import ScriptedNode
 from tests.support.kernels import run_to_end
 
@@ -31,8 +31,8 @@ class Scene:
         self.driver.start()
         self.far.transport.start(lambda arrivals: None)
         self.deaths = DeadInstances(self.host, "palm", self.driver)
-        self.own = Instance(server="one", peer=self.host.transport.peer, address="", functions=())
-        self.other = Instance(
+        self.own = published(server="one", peer=self.host.transport.peer, address="", functions=())
+        self.other = published(
             server=server, peer=self.far.transport.peer, address=self.far.transport.bind(), functions=(), term=5
         )
 

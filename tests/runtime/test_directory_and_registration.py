@@ -27,6 +27,7 @@ from palm.wire.etcd import (
 )
 from palm.wire.record import encode_instance, instance_key, instances_prefix, kind_key
 from palm.wire.secure_record import encode_state, secure_key
+from tests.core.nodes import published
 from tests.support.kernels import run_to_end
 from tests.support.partitions import heal, partition
 from tests.support.planted import planted
@@ -85,7 +86,7 @@ class Scene:
 
 def instance_of(server: str, number: int, **fields: Any) -> Instance:
     peer = Peer(f"{server}-{number:012d}")
-    return Instance(server=server, peer=peer, address=f"tcp://127.0.0.1:{1000 + number}", functions=("f",), **fields)
+    return published(server=server, peer=peer, address=f"tcp://127.0.0.1:{1000 + number}", functions=("f",), **fields)
 
 
 ONE, TWO = instance_of("one", 1), instance_of("one", 2)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from palm.core.event import Event, InstanceDown
-from palm.core.message import DeadLetterPayload, Failure, Instance, Peer
+from palm.core.message import DeadLetterPayload, Failure, Peer
 from palm.core.peers.link import Link
 from palm.runtime.client.gil_diagnosis import GilDiagnosis
 from palm.wire.failure import encode_failure
+from tests.core.nodes import published
 
 PEERS = [Peer("a"), Peer("b"), Peer("c")]
 DEATHS = Failure(
@@ -29,7 +30,7 @@ DEATHS = Failure(
 def test_gil_is_named_if_most_instances_were_connected_but_silent(
     evidence: Failure | bytes, connected: str, silent: str, is_gil: bool
 ) -> None:
-    links = [Link(Instance(server="solver", peer=peer, address="", functions=()), 0) for peer in PEERS]
+    links = [Link(published(server="solver", peer=peer, address="", functions=()), 0) for peer in PEERS]
     for link in links:
         link.suspected = link.instance.peer in silent
     posted: list[Event] = []

@@ -49,10 +49,6 @@ class Shop(Base):
     def batched(self, item: list[str]) -> list[Price]:
         return [Price(7) for _ in item]
 
-@dataclasses.dataclass
-class Mailer(palm.RegisteredServer):
-    enqueue: Price
-
 @explore
 def test_shop(sim, price: Price): ...
 
@@ -96,9 +92,9 @@ def load(monkeypatch, source):
 
 
 def test_hint_may_name_a_later_class(monkeypatch):
+    with pytest.raises(BadRequest, match="Mailer.enqueue, which collides"):
+        load(monkeypatch, "import palm\nclass Mailer(palm.RegisteredServer):\n    enqueue: Price\n")
     module = load(monkeypatch, LATER_CLASS)
-    with pytest.raises(TypeError, match="enqueue"):  # PALM's method of that name is not the field's default
-        module["Mailer"]()
     with simulate(module["Shop"]) as sim:
         for name in "overridden", "plain", "wrapped", "hidden", "batched":
             assert sim.client().call(f"shop.{name}", {"item": "rope"}, returns=dict) == {"cents": 7}

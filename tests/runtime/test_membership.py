@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from palm.core.event import Event, InstanceDown, InstanceUp
-from palm.core.message import Instance, Peer
+from palm.core.message import Peer
 from palm.runtime.security.membership import Membership
 from palm.sim.world import World
 from palm.wire.etcd import (
@@ -13,6 +13,7 @@ from palm.wire.etcd import (
 )
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
+from tests.core.nodes import published
 from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
@@ -25,7 +26,7 @@ def test_cluster_stays_secure_until_explicitly_opened() -> None:
     membership = Membership(host, "palm", warn=warned.append, on_state=states.append)
     post = membership.hide_open_instances(received.append, lambda text: None)
     complete(membership.start())
-    old = Instance(server="one", peer=Peer("old"), address="tcp://far:1", functions=())
+    old = published(server="one", peer=Peer("old"), address="tcp://far:1", functions=())
     post(InstanceUp(old))
 
     def set_state(state: State | None) -> State:

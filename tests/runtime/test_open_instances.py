@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
-from palm.core.message import Instance, Peer
+from palm.core.message import Peer
 from palm.runtime.security.open_instances import OpenInstances
+from tests.core.nodes import published
 
 
 def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> None:
@@ -12,7 +13,7 @@ def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> Non
     received, warned = list[Event](), list[str]()
     instances = OpenInstances(received.append, warned.append)
     open_, other, keyed = (
-        Instance(server="one", peer=Peer(peer), address=address, functions=())
+        published(server="one", peer=Peer(peer), address=address, functions=())
         for peer, address in (("old", "tcp://far:1"), ("older", "tcp://far:2"), ("new", "tcp://key@far:3"))
     )
 

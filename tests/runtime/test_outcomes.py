@@ -91,7 +91,7 @@ def test_foreign_exception_keeps_its_type_text_and_trace(caplog: pytest.LogCaptu
         ("java.lang.IllegalStateException", "", False),
     ],
 )
-def test_released_library_that_names_only_the_type_is_not_definite_after_a_timeout(
+def test_program_that_names_only_the_type_is_not_definite_after_a_timeout(
     kind: str, cause: str, indefinite: bool
 ) -> None:
     failed = worker_pb2.Failure(kind=kind).SerializeToString()
@@ -99,3 +99,4 @@ def test_released_library_that_names_only_the_type_is_not_definite_after_a_timeo
     [threw] = decode_outcomes(bytearray(), ended.SerializeToString())
     failure = outcomes().foreign_failure("f", threw, 1)
     assert (failure.cause, failure.indefinite) == (cause, indefinite)
+    assert ("upgrade it to 0.16.0" in threw.text) == kind.startswith("io.palm.")

@@ -18,6 +18,7 @@ from palm.sim.network import Ends, Link
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key
+from tests.core.nodes import published
 from tests.support.kernels import run_to_end
 from tests.support.partitions import partition
 
@@ -66,7 +67,7 @@ class Scene:
 
 def instance_of(number: int, **fields: Any) -> Instance:
     peer = Peer(f"instance-{number:08d}")
-    return Instance(server="one", peer=peer, address=f"tcp://127.0.0.1:{1000 + number}", functions=("f",), **fields)
+    return published(server="one", peer=peer, address=f"tcp://127.0.0.1:{1000 + number}", functions=("f",), **fields)
 
 
 def peers(*numbers: int) -> list[str]:

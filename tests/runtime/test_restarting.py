@@ -68,13 +68,13 @@ def test_one_instance_can_be_chosen() -> None:
 
 
 def test_nothing_is_replaced_if_one_instance_cannot_be() -> None:
-    """Instances of 0.2.0 publish no restart status."""
+    """An instance that `palm run` has not started publishes no restart status."""
     with simulate(Shop, name="shop", instances=3, seed=1) as sim:
         rollout = Rollout(sim)
         [leader] = [instance for instance in rollout.instances if instance.role == "leader"]
         sim.instance(leader.host).serving.publish_restart_status(None)
         sim.run(1)
-        with pytest.raises(BadRequest, match="older release"):
+        with pytest.raises(BadRequest, match="not started by `palm run`"):
             rollout.run()
         assert not rollout.asked
 

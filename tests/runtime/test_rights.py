@@ -9,14 +9,14 @@ import pytest
 import palm
 from palm.core.effect import Invoke
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp
-from palm.core.message import Cancel, Control, Failure, Header, Instance, JobId, Leave, Peer, Ping, Status
+from palm.core.message import Cancel, Control, Failure, Header, JobId, Leave, Peer, Ping, Status
 from palm.core.route import parse_route
 from palm.ports.registry import Record
 from palm.runtime.security.membership import Membership
 from palm.runtime.security.rights import Rights, refusal
 from palm.sim.world import World
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
-from tests.core.nodes import batch_of
+from tests.core.nodes import batch_of, published
 
 MEMBERS = {
     Peer("operator"): MemberRecord("operators"),
@@ -114,8 +114,8 @@ def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> Non
         )
         membership._on_state_record(key, value)
 
-    old, other = (Instance(server="one", peer=Peer(name), address="tcp://h:1", functions=()) for name in ("a", "b"))
-    keyed = Instance(server="one", peer=other.peer, address=f"tcp://{'0f' * 32}@h:1", functions=())
+    old, other = (published(server="one", peer=Peer(name), address="tcp://h:1", functions=()) for name in ("a", "b"))
+    keyed = published(server="one", peer=other.peer, address=f"tcp://{'0f' * 32}@h:1", functions=())
     post(InstanceUp(old))
     set_state("open")
     set_state("on")

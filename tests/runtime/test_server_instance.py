@@ -34,6 +34,7 @@ from palm.wire.etcd import (
 from palm.wire.record import client_key, decode_instance, encode_instance, instance_key, instances_prefix
 from palm.wire.secure_record import encode_state, secure_key
 from palm.wire.store import decode_store, store_key
+from tests.core.nodes import published
 from tests.support.kernels import run_to_end
 
 
@@ -270,7 +271,7 @@ def test_leader_finds_new_instances_after_the_registry_loses_its_data() -> None:
     scene.write(secure_key("palm"), encode_state("securing"))
     leader, caller = scene.serve(Parallel()), Peer("2" * 32)
     scene.world.registry.lose_data()
-    newcomer = Instance(
+    newcomer = published(
         server="one", peer=Peer("1" * 32), address="sim://b:1", functions=("nap",), kind="ButterflyServer"
     )
     scene.write(instance_key("palm", "one", newcomer.peer), encode_instance(newcomer))

@@ -80,7 +80,6 @@ class Scene:
 
 
 def test_term_equals_the_revision_while_the_registry_keeps_its_data() -> None:
-    """Earlier releases know only revisions, so they get the same terms."""
     scene = Scene("a", "b")
     (record,) = scene.world.registry.etcd._store.read(KEY.encode())
     assert scene.terms() == [record.create_revision]
@@ -373,8 +372,8 @@ def test_uninformed_newcomer_elected_after_data_loss_steps_down() -> None:
     assert term > before
 
 
-def test_older_release_does_not_lead_after_terms_were_raised() -> None:
-    """It counts terms by revision only, so it would lead in a term that all others reject."""
+def test_leader_without_a_term_record_is_replaced_after_terms_were_raised() -> None:
+    """Its term is only a revision, which all others would reject."""
     scene = Scene("a", "b")
     scene.all[0].latest_term = 1000
     scene.lose_data()

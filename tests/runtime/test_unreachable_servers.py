@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 from palm.core.event import Event, InstanceDown, InstanceUp
-from palm.core.message import Instance
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.registry.unreachable_servers import UnreachableServers
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key
+from tests.core.nodes import published
 from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
@@ -27,7 +27,7 @@ def test_unreachable_server_is_reported_once() -> None:
         there = world.host(f"{server}-{len(passed)}")
         address = there.transport.bind() if binds else world.fabric.reserve(there.machine)
         me.transport.connect(there.transport.peer, address)
-        instance = Instance(server=server, peer=there.transport.peer, address=address, functions=("f",), host="there")
+        instance = published(server=server, peer=there.transport.peer, address=address, functions=("f",), host="there")
         unreached.post(InstanceUp(instance))
     run_to_end(world.kernel, world.kernel.sleep(5 * S))
     assert len(passed) == 4
@@ -44,7 +44,7 @@ def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
     peer, address = there.transport.peer, world.fabric.reserve(there.machine)
 
     def come_and_go(server: str, pause: int) -> None:
-        unreached.post(InstanceUp(Instance(server=server, peer=peer, address=address, functions=("f",))))
+        unreached.post(InstanceUp(published(server=server, peer=peer, address=address, functions=("f",))))
         unreached.post(InstanceDown(server, peer))
         run_to_end(world.kernel, world.kernel.sleep(pause))
 
@@ -66,7 +66,7 @@ def test_closing_client_reports_no_unreachable_server() -> None:
     world, warned = World(7), list[str]()
     me, there = world.host("me"), world.host("there")
     me.transport.start(lambda arrivals: None)
-    instance = Instance(
+    instance = published(
         server="lost",
         peer=there.transport.peer,
         address=world.fabric.reserve(there.machine),

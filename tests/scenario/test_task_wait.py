@@ -144,7 +144,7 @@ def test_run_waits_for_one_more_generation_of_tasks(tmp_path):
         ("client.enqueue('shop.slow', 0, delay=30)", "1 delayed"),
         ("client.enqueue('shop.slow', 0, after=[client.enqueue('shop.slow', 0, delay=30)])", "1 waiting for other"),
         ("client.enqueue('shop.flaky', 0)", "1 awaiting a retry that is due after the time limit"),
-        ("client._palm_tasks.table.pause('shop.slow'); client.enqueue('shop.slow', 0)", "1 paused"),
+        ("client._tasks.table.pause('shop.slow'); client.enqueue('shop.slow', 0)", "1 paused"),
         ("client.enqueue('absent.work', 0)", "1 not served"),
         ("client.enqueue('shop.absent', 0)", "1 not served"),
         ("client.enqueue(['shop.slow', 'absent.work'], 0)", "1 not served"),

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from palm import RegisteredServer, TimedServer
+from palm.errors import BadRequest
+from palm.server.reserved_names import RESERVED_NAMES
 from palm.testing import simulate
 
 PROPERTIES = [name for name, member in inspect.getmembers(TimedServer) if isinstance(member, property)]
@@ -54,3 +56,47 @@ def test_a_subclass_can_still_override_a_property_or_add_a_setter(name):
     extended = getattr(TimedServer, name).setter(lambda server, value: assigned.append(value))
     setattr(type("Extending", (TimedServer,), {name: extended})(), name, 2)
     assert assigned == [2]
+
+
+def own_function(self, payload: bytes) -> bytes:
+    return b"own " + payload
+
+
+@pytest.mark.parametrize("name", RESERVED_NAMES)
+@pytest.mark.parametrize("kind", ["field", "field_with_default", "attribute"])
+@pytest.mark.parametrize("owner", ["Shop", "Before", "After"])
+def test_attribute_named_after_a_method_is_refused_only_if_the_method_would_hide_it(name, kind, owner):
+    members = {"Shop": {}, "Before": {}, "After": {}}
+    if kind != "attribute":
+        members[owner]["__annotations__"] = {name: str}
+    if kind != "field":
+        members[owner][name] = "host"
+    members["Shop"]["show"] = lambda self, payload: getattr(self, name).encode()
+    bases = type("Before", (), members["Before"]), RegisteredServer, type("After", (), members["After"])
+    if kind == "field" or owner == "After":
+        reason = f"has the field {owner}.{name}, .*or rename it" if kind == "field" else f"hides After.{name}"
+        with pytest.raises(BadRequest, match=reason):
+            type("Shop", bases, members["Shop"])
+    else:
+        with simulate(dataclass(type("Shop", bases, members["Shop"]))) as sim:
+            assert sim.client().call("shop.show", b"") == b"host"
+
+
+@pytest.mark.parametrize("name", RESERVED_NAMES)
+def test_hidden_method_of_a_mixin_is_refused_and_the_fix_works(name):
+    mixin = type("Queue", (), {name: own_function})
+    with pytest.raises(BadRequest, match=f"hides Queue.{name}: list Queue before PALM's class"):
+        type("Shop", (RegisteredServer, mixin), {})
+    reordered = type("Shop", (mixin, RegisteredServer), {})
+    overriding = type("Shop", (RegisteredServer, mixin), {name: own_function})
+    for server in reordered, overriding, type("Branch", (overriding,), {}):
+        with simulate(server, name="shop") as sim:
+            assert sim.client().call(f"shop.{name}", b"rope") == b"own rope"
+
+
+def test_server_may_have_a_built_in_base_and_assign_a_reserved_name():
+    class Proxy(RegisteredServer, dict):
+        def __init__(self) -> None:
+            self.remote = "host"
+
+    assert Proxy().remote == "host"

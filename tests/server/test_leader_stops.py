@@ -1,6 +1,6 @@
 """A message does not lose the time of its leader's drain, however long it runs.
 
-Release 0.7.0 started every message again when its leader resigned, so a caller's timeout must allow for two runs.
+A caller's timeout allows for two runs, because a message may start again when its leader resigns.
 """
 
 import time

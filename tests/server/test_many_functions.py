@@ -1,12 +1,9 @@
-"""A server keeps its types, and stays visible to older releases for as long as its function names allow."""
+"""A server with many functions still publishes their types."""
 
 import pytest
 
 import palm
-from palm.core.message import Instance, Peer
-from palm.payloads.declared import DeclaredTypes, StringForm
 from palm.testing import simulate
-from palm.wire.record import OLD_RECORD_BYTES, encode_instance
 
 
 def server_with(count: int, kind: type) -> type:
@@ -30,10 +27,3 @@ def test_string_stays_a_string_whether_the_client_lists_or_watches(count: int, k
         sim.run(1)
         sim.serve(server_with(count, kind), name="later", instances=1)
         assert list(early) == ["str"]
-
-
-def test_record_that_can_fit_the_old_limit_does() -> None:
-    functions = tuple(f"look_up_customer_by_{number:04}" for number in range(140))
-    instance = Instance(server="api", peer=Peer("a" * 32), address="tcp://10.0.0.1:1", functions=functions)
-    declared = dict.fromkeys(instance.functions, DeclaredTypes(StringForm.UNION))
-    assert len(encode_instance(instance)) == len(encode_instance(instance, declared)) <= OLD_RECORD_BYTES

@@ -27,7 +27,7 @@ from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.queues import map_encoding, map_folding
 from palm.testing.simulate import Simulation, simulate
 from palm.wire.columns import Columns, has_columns
-from palm.wire.fold import TABLE_CODEC, encode_table
+from palm.wire.fold import encode_table
 from tests.support.examples import seeds
 
 SEEDS = seeds(12)
@@ -140,8 +140,6 @@ def vary_limits(random, monkeypatch):
     monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", random.choice([1, 10**6]))
     monkeypatch.setattr("palm.wire.codec.MAX_TABLE_BYTES", random.choice([5, 10**5]))
     monkeypatch.setattr("palm.wire.codec.MAX_BULK_BYTES", random.choice([5, 10**6]))
-    if random.random() < 0.25:  # as a client of an older release
-        monkeypatch.setattr("palm.runtime.client.engine.TABLE_CODEC", TABLE_CODEC._replace(map_reduce_metadata=b""))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

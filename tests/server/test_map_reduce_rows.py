@@ -17,7 +17,7 @@ import palm
 from palm import Files
 from palm.errors import BadFrame, HandlerFailed
 from palm.testing import Simulation
-from palm.wire.fold import FINISH, TABLE_CODEC, check_table
+from palm.wire.fold import FINISH, check_table
 from palm.wire.palm_pb2 import Fold
 from tests.server.test_map_reduce import run, vary_limits
 from tests.server.test_map_reduce_finish import finishing
@@ -186,12 +186,6 @@ def test_keys_that_together_exceed_a_message_are_each_finished_once(monkeypatch)
 def test_long_key_does_not_count_once_for_each_row():
     server = finishing(lambda key, _: iter([b""] * 2000), key_hint=str, pairs_of=lambda n: [("k" * 100_000, n)])
     assert run(server, [1], None) == ([b""] * 2000, [])
-
-
-def test_client_that_would_read_only_the_first_row_of_a_key_gets_an_error(monkeypatch):
-    monkeypatch.setattr("palm.runtime.client.engine.TABLE_CODEC", TABLE_CODEC._replace(takes_rows=b""))
-    results, [error] = run(finishing(lambda key, count: iter(range(count))), [1, 2], int)
-    assert results == [] and "upgrade the job's client" in str(error)
 
 
 def test_rows_are_the_input_of_a_second_reduction(sim: Simulation):

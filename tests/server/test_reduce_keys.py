@@ -16,15 +16,9 @@ import pytest
 import palm
 from palm import MapReduceServer, ReduceServer
 from palm.core.client import reduction_merge
-from palm.core.client.reduction_merge import TableMerge
-from palm.core.reduction.folding import fold_tables
-from palm.core.reduction.tables import FoldEntry, Table
-from palm.core.route import parse_route
 from palm.payloads.codecs import codec_of
 from palm.payloads.keys import encode_key
 from palm.testing.simulate import simulate
-from palm.wire.fold import TABLE_CODEC, decode_tables, encode_table
-from palm.wire.palm_pb2 import Fold
 
 
 class Tags(pydantic.BaseModel):
@@ -133,19 +127,3 @@ def test_key_of_an_unknown_class_is_compared_by_its_encoding():
     keys = [encode_key(codec_of(None, "pickle").encode, value) for value in (1j, 2j, range(3), (1, 1j))]
     assert all(one != other for one, other in combinations(keys, 2))
     assert encode_key(codec_of(None, "pickle").encode, 1j) == keys[0]
-
-
-def test_tables_of_an_older_release_are_merged_by_the_bytes_of_their_keys(monkeypatch):
-    """An older release knows no identities, so its "a" must join ours, also in every later merge."""
-
-    def merged(*tables):
-        return encode_table(fold_tables(decode_tables(b"".join(tables)), bytes.__add__, None))
-
-    old = Fold(key=[b"a"], value=[b"1"], first=[1]).SerializeToString()
-    before, after = (encode_table(Table.of([FoldEntry(b"a", b"%d" % first, first, identity="'a")])) for first in (0, 2))
-    assert Fold.FromString(before).key == [b"a"]
-    assert list(decode_tables(merged(merged(before, old), after))) == [FoldEntry(b"a", b"012", 0, identity=None)]
-    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", len(before + old + after) - 1)
-    monkeypatch.setattr(reduction_merge, "ENTRY_OVERHEAD_BYTES", 0)
-    [request] = TableMerge([before, old, after], TABLE_CODEC, parse_route("keys.join")[0]).requests()
-    assert list(decode_tables(merged(request))) == [FoldEntry(b"a", b"012", 0, identity=None)]

@@ -567,7 +567,7 @@ def with_pause(sim, client, use):
 
     async def main():
         await client.instances()
-        for host in {sim._program, client._palm_core.engine.host}:
+        for host in {sim._program, client._core.engine.host}:
             sim.at(sim.now + 0.5, host.freeze)
             sim.at(sim.now + 120, host.thaw)
         return await use(client)

@@ -26,7 +26,7 @@ def test_sample_depends_only_on_seed_name_and_ordinal() -> None:
 
 
 def test_samples_are_stable_across_versions() -> None:
-    """A seed found with an older version must give the same run, so these values are part of the format."""
+    """The pinned seeds of scenario files must keep their meaning, so these values are part of the format."""
     key = DrawKey(7, "a->b")
     assert (key.integer(0), key.integer(1)) == (8684188026085653662, 12549443142676859292)
     assert key.random(0).getrandbits(32) == 1363998155

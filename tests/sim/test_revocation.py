@@ -73,7 +73,7 @@ def test_only_the_revoked_users_processes_are_removed_and_they_stay_out(harness:
 
 
 def test_a_legitimate_process_that_misses_the_roll_call_returns(harness: Harness) -> None:
-    """It behaves like a client of 0.2.0, which ignores the call."""
+    """The client ignores the roll call, and loses its lease."""
     membership = harness.other.connect().membership
     assert membership is not None
     membership._on_roll_call = lambda: None

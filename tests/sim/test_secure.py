@@ -122,14 +122,14 @@ def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
 
 
 def test_cluster_with_an_instance_without_keys_stays_open(sim: Simulation) -> None:
-    """The error names the instance of the earlier release, and calls keep working."""
+    """The error names the instance without keys, and calls keep working."""
     sim.cluster.can_be_secure = False
-    sim.serve(Echo, name="earlier")
+    sim.serve(Echo, name="keyless")
     admin, other = sim.client(), sim.client()
-    with pytest.raises(BadRequest, match=r"1 of its instances did not switch.*earlier .* try again"):
+    with pytest.raises(BadRequest, match=r"1 of its instances did not switch.*keyless .* try again"):
         admin.operate(partial(secure, timeout_ns=2_000_000_000))
     assert (now := admin.operate(security)).state == "open" and len(now.open) == 3
-    assert other.call("earlier.echo", b"x") == other.call("echo.echo", b"x") == b"x"
+    assert other.call("keyless.echo", b"x") == other.call("echo.echo", b"x") == b"x"
 
 
 def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
@@ -140,7 +140,7 @@ def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
     began = sim.now
     made = admin.operate(partial(secure, timeout_ns=TIMEOUT_NS))
     assert made.members == {MemberRecord("operators"): 2} and not made.open and sim.now - began < 10
-    assert admin.operate(registered_kind) == [b"secure RegisteredServer"], "older releases must not be able to join"
+    assert admin.operate(registered_kind) == [b"secure RegisteredServer"], "a keyless process must not be able to join"
     sim.run(3)
     assert [one.host and one.host.transport.listening.previous for one in sim.cluster.instances["echo"]] == [None, None]
     assert admin.operate(forget) == 1

@@ -14,7 +14,7 @@ from tests.support import forked
 ROOT = Path(__file__).parents[2]
 
 # An installed PALM has an entry point for its plugin, but one that is only on the path does not.
-PLUGIN = "palm" if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else "palm.testing.plugin"
+PLUGIN = "palm" if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else "palm.pytest_plugin"
 
 PYTEST_VARIABLES = {
     "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",

@@ -106,9 +106,7 @@ def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: py
     """The server is on the route twice, and its sender cannot read in the registry that it is draining. Without a delay
     before each resend, messages would loop thousands of times, or forever with branches.
     """
-    monkeypatch.setattr(
-        "palm.core.peers.callers.Callers.paced_callers", lambda self: []
-    )  # the notice of the drain is lost
+    monkeypatch.setattr("palm.core.peers.callers.Callers.__iter__", lambda self: iter(()))  # no notice is sent
     rejections: list[int] = []
 
     def inspect(sim: Simulation) -> None:

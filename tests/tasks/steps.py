@@ -34,8 +34,8 @@ def started() -> list[str]:
 
 def on_table(client: palm.Client, method, *arguments):
     """Call a method of `TaskTable` in the client's process."""
-    tasks = client._palm_tasks
-    return client._palm_run_steps(partial(tasks.run, partial(method, tasks.table, *arguments)))
+    tasks = client._tasks
+    return client._run_steps(partial(tasks.run, partial(method, tasks.table, *arguments)))
 
 
 class Steps(palm.RegisteredServer):

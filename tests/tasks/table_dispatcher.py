@@ -30,7 +30,8 @@ def own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the code of tasks read `Clock`."""
     clock = SimpleNamespace(time=lambda: Clock.now, monotonic=lambda: Clock.now)
     reporting = "counts", "explanations", "workers"
-    for module in "insertion", "progress", "requests", "roster", "schedules", "table", "transaction", *reporting:
+    writing = "insertion", "dispatch.progress", "requests", "roster", "schedules", "table", "transaction"
+    for module in *writing, *reporting:
         monkeypatch.setattr(f"palm.tasks.{module}.time", clock)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
-import psycopg
 import pytest
 
 import palm
@@ -15,8 +14,7 @@ from palm.errors import SNOOZED, BadRequest
 from palm.journal.urls import open_journal
 from palm.tasks.dispatch.outcomes import Failed
 from palm.testing import Simulation, simulate
-from tests.released.test_together import released, releases_from
-from tests.support.cluster import wait_until
+from tests.released.trees import PREVIOUS, released
 from tests.tasks.steps import BROKEN, started
 from tests.tasks.table_dispatcher import TableDispatcher
 from tests.tasks.test_real_claims import Site, site
@@ -169,31 +167,11 @@ def test_invalid_condition_is_refused(steps_sim: Simulation, options: dict, erro
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", releases_from(2)[:4])  # 0.3.0 to 0.6.0, which lack `when`
-def test_earlier_release_neither_releases_nor_fails_a_task(site: Site, released: str) -> None:
-    """The old worker ends the parents. The tasks wait for a new one, which need not be of their server."""
-    old, client, order = site.start("front", released), site.client, {"name": "call", "seconds": [0]}
-    good = client.enqueue("front.plain", order, delay=1)
-    bad = client.enqueue("front.plain", "not an order", delay=1)
-    tasks = {}
-    with psycopg.connect(site.url) as connection:
-        for parent in good, bad:
-            for index, options in enumerate([{}, {"key": parent.id, "limit": 2}, {"connection": connection}]):
-                tasks[parent.id, index] = client.enqueue("front.plain", order, after=parent, when="failed", **options)
-    wait_until(lambda: (good.state, bad.state) == ("done", "failed"), 60, lambda: old.output)
-    client.enqueue("front.plain", order, delay=5).result()  # the old worker sweeps the table meanwhile
-    assert {task.state for task in tasks.values()} == {"waiting"}
-    site.start("back")
-    for (parent_id, _), task in tasks.items():
-        assert (task.result() is None) == (parent_id == good.id)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", releases_from(2))
-def test_earlier_release_runs_a_snoozed_task_after_a_rollback(site: Site, released: str) -> None:
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_previous_release_runs_a_snoozed_task_after_a_rollback(site: Site, released: str) -> None:
     task = site.client.enqueue("front.plain", {"name": "call", "seconds": [0]})
     with closing(open_journal(site.url)) as journal:
-        dispatcher = TableDispatcher(journal, site.client._palm_core.namespace, "front", "new")
+        dispatcher = TableDispatcher(journal, site.client._core.namespace, "front", "new")
         dispatcher.work()
         with dispatcher.transaction() as tx:
             [claim] = tx.run(dispatcher.lanes.claim(tx, *dispatcher.lanes.pending, 1))

@@ -91,6 +91,11 @@ def worker() -> palm.RegisteredServer:
     return Worker()
 
 
+class Echo(palm.RegisteredServer):
+    def run(self, payload: bytes) -> bytes:
+        return payload
+
+
 def payload(name: str) -> bytes:
     return json.dumps({"task": name}).encode()
 
@@ -113,10 +118,10 @@ def test_paused_and_limited_names_hold_up_no_other_and_the_rest_start_in_order(s
         sim.serve(worker, name="django", functions=["run"], instances=instances)
         client = sim.client()
         sim.run(3)
-        table, began = client._palm_tasks.table, time.time()
+        table, began = client._tasks.table, time.time()
         table.pause()
         ids = dict(zip(enqueue(client, names), names, strict=True))
-        with table.journal.transaction() as tx:  # as release 0.4.0 stores them
+        with table.journal.transaction() as tx:  # as for a stage of a longer route
             tx.execute("UPDATE palm_tasks SET name = '' WHERE number % ? = 0", [seed + 1])
         table.pause("shop.paused")
         with table.journal.transaction() as tx:
@@ -165,15 +170,13 @@ def test_function_metrics_count_and_time_each_task_under_its_dotted_name(seed: i
     assert not any('route="django.shop' in series for series in scrapes[-1])
 
 
-def test_finished_tasks_of_release_0_4_get_their_names() -> None:
+def test_stage_of_a_longer_route_gets_its_name_when_it_is_ready() -> None:
     with Simulation(seed=1) as sim:
-        client = sim.client()
-        client.task(*enqueue(client, ["shop.a"])).cancel()
-        with client._palm_tasks.table.journal.transaction() as tx:
-            tx.execute("UPDATE palm_tasks SET name = ''")
         sim.serve(worker, name="django", functions=["run"])
-        sim.run(5)
-        assert [task.name for task in client.tasks()] == ["shop.a"]
+        sim.serve(Echo, name="echo")
+        task = sim.client().enqueue(["echo.run", "django.run"], payload("shop.a"))
+        task.result()
+        assert [name for _, name, _ in STARTS] == ["shop.a"] and task.info().name == "shop.a"
 
 
 def test_at_most_once_task_fails_after_one_crash_and_the_project_is_told() -> None:
@@ -252,7 +255,7 @@ def test_backlog_of_a_key_with_a_limit_holds_up_no_other_task(has_paused_name: b
     with Simulation(seed=1) as sim:
         sim.serve(worker, name="django", functions=["run"])
         client = sim.client()
-        client._palm_tasks.table.pause("shop.paused")
+        client._tasks.table.pause("shop.paused")
         enqueue(client, ["shop.paused"] * has_paused_name)
         backlog = client.enqueue_many("django.run", [payload("shop.a")] * 80, key="large", limit=6)
         others = [

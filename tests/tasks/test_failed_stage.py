@@ -9,14 +9,13 @@ import pytest
 
 import palm
 from palm.cli.main import main
-from tests.released.test_together import RELEASES, released
+from tests.released.trees import COMMITS, PREVIOUS, released
 from tests.support.forking_cluster import forking_cluster
 
 __all__ = ["released"]  # a fixture
 
 BOOKING = str(Path(__file__).with_name("booking.py"))
 ROUTE = ["desk.book", "desk.forward", "desk.confirm"]
-RELEASE_0_3, RELEASE_0_12, RELEASE_0_15 = "334e9b3d", "95bdca75", "7a91420c"
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
@@ -70,42 +69,43 @@ def test_input_is_shown_and_only_resume_starts_with_it(client, real, tmp_path, c
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES[RELEASES.index(RELEASE_0_3) :][::-1])
-def test_replay_by_an_earlier_release_starts_where_it_did(client, real, release, released, tmp_path):
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_replay_by_the_previous_release_starts_at_the_first_stage(client, real, released, tmp_path):
     real.serve(script=BOOKING)
     fail_and_fix(client, tmp_path / "task")
     subprocess.run([sys.executable, released, "tasks", "replay", "task"], check=True)
-    # Release 0.3.0 has never reset the stage.
-    assert calls_of_replay(client, tmp_path / "task") == ["book"] * (release != RELEASE_0_3) + ["confirm7"]
+    assert calls_of_replay(client, tmp_path / "task") == ["book", "confirm7"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [RELEASE_0_12, "c0e285a0", "b3be1ae2"])
-def test_earlier_worker_runs_a_resumed_task_but_keeps_no_input(client, real, released, tmp_path, capsys):
-    new = real.serve(script=BOOKING)
-    fail_and_fix(client, tmp_path / "kept")
-    new.interrupt()
-    new.wait()
-    real.start("run", BOOKING, script=released).wait_for("serves at")
-    fail_and_fix(client, tmp_path / "erased")
-    assert main(["tasks", "replay", "--resume", "erased", "kept"]) == 1
-    assert "'erased' cannot resume" in capsys.readouterr().err
-    assert calls_of_replay(client, tmp_path / "kept") == ["confirm7"]
+@pytest.mark.parametrize("release", [COMMITS[version] for version in ("0.3.0", "0.4.0", "0.5.0", "0.12.0", "0.15.0")])
+def test_stored_failure_is_resumed_only_if_its_input_is_known(client, real, release, released, tmp_path, capsys):
+    old = real.start("run", BOOKING, script=released)
+    old.wait_for("serves at")
+    fail_and_fix(client, tmp_path / "single", "desk.confirm")
+    fail_and_fix(client, tmp_path / "pipeline")
+    old.interrupt()
+    assert old.wait() == 0
+    real.serve(script=BOOKING)
+    assert main(["tasks", "replay", "--all", "--safe", "--json"]) == 0
+    assert calls_of_replay(client, tmp_path / "single") == ["confirm"]
+    if release == COMMITS["0.15.0"]:
+        assert calls_of_replay(client, tmp_path / "pipeline") == ["confirm7"]
+    else:
+        assert list(json.loads(capsys.readouterr().out)["unsafe"]) == ["pipeline"]
+        assert main(["tasks", "replay", "--resume", "pipeline"]) == 1
+        assert "'pipeline' cannot resume" in capsys.readouterr().err
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", [RELEASE_0_3, RELEASE_0_12, RELEASE_0_15])
-def test_earlier_worker_runs_tasks_after_run_now_and_a_safe_replay(client, real, release, released, tmp_path, capsys):
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_previous_worker_runs_tasks_after_run_now_and_a_safe_replay(client, real, released, tmp_path):
     real.start("run", BOOKING, script=released).wait_for("serves at")
     fail_and_fix(client, tmp_path / "single", "desk.confirm")
     fail_and_fix(client, tmp_path / "pipeline")
-    if release != RELEASE_0_3:  # it has no `when`
-        client.enqueue("desk.forward", b"clean up", after="single", when="ended").result(timeout=60)
+    client.enqueue("desk.forward", b"clean up", after="single", when="ended").result(timeout=60)
     delayed = client.enqueue("desk.forward", b"late", delay=3600)
     assert main(["tasks", "run-now", delayed.id]) == 0 and delayed.result(timeout=60) == b"late"
     assert main(["tasks", "replay", "--all", "--safe", "--json"]) == 0
     assert calls_of_replay(client, tmp_path / "single") == ["confirm"]
-    if release == RELEASE_0_15:
-        assert calls_of_replay(client, tmp_path / "pipeline") == ["confirm7"]
-    else:
-        assert list(json.loads(capsys.readouterr().out)["unsafe"]) == ["pipeline"]
+    assert calls_of_replay(client, tmp_path / "pipeline") == ["confirm7"]

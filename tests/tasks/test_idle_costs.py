@@ -58,7 +58,7 @@ def test_worker_rarely_probes_while_a_waiting_task_needs_every_sweep(fleet: Flee
     [
         ("state = 'running', dispatcher = 'gone', holder = 'gone'", "state = 'done'"),
         ("holder = 'gone'", "holder IS NULL"),
-        ("key_holder = 'gone'", "key_holder IS NULL"),
+        ("holder = 'gone', key_holder = 'gone'", "key_holder IS NULL"),
         ("state = 'suspect', crashes = 2", "state = 'done'"),
         ("server = 'gone', first_server = 'work'", "server = 'work'"),
         ("server = 'gone', start_by = 1", "state = 'failed'"),

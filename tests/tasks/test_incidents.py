@@ -120,7 +120,7 @@ def test_advised_command_replays_only_what_its_alert_counts(table: TaskTable, se
     assert "replay" not in advice and "would fail again" in advice
 
 
-def test_unclear_commands_change_nothing_and_abbreviations_keep_their_meaning(table: TaskTable) -> None:
+def test_unclear_commands_change_nothing(table: TaskTable) -> None:
     def exit_code(line: str) -> object:
         try:
             return main(["tasks", *shlex.split(line)])
@@ -131,7 +131,12 @@ def test_unclear_commands_change_nothing_and_abbreviations_keep_their_meaning(ta
     for rest in "", "a --failed", "a --since 1h", "--server mail", "--failed --error ''", "--failed --since soon":
         assert exit_code(f"delete {rest}") == 2
     assert exit_code("delete --failed --function ''") == exit_code("delete --failed --server ''") == 2
-    assert exit_code("replay a --error other") == exit_code("delete a --n other") == 1
-    assert exit_code("replay --all --s bank") == exit_code("replay --all --n other") == exit_code("ls --n other") == 0
+    assert exit_code("replay a --error other") == exit_code("delete a --namespace other") == 1
+    assert (
+        exit_code("replay --all --server bank")
+        == exit_code("replay --all --namespace other")
+        == exit_code("ls --namespace other")
+        == 0
+    )
     assert ids(table, "failed") == {"a"}
-    assert exit_code("delete --n palm a") == 0 and not ids(table)
+    assert exit_code("delete --namespace palm a") == 0 and not ids(table)

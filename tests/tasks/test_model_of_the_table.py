@@ -826,7 +826,7 @@ def input_of(claim: Claim) -> tuple[bytes, ...]:
 def check_claim(claim: Claim, task: Task) -> None:
     assert input_of(claim) == task.input
     assert (claim.failed_tries, claim.crashes) == (task.failed_tries, task.crashes)
-    assert not claim.was_claimed_whole or (task.crashes and task.tries[-1].error is not palm.FateUnknown)
+    assert not claim.has_unknown_stages
     assert (claim.key, claim.limit, claim.enqueued_at) == (task.key, task.limit, task.enqueued_at)
     assert claim.start_by == (None if task.crashes else task.start_by)
     metadata = decode_metadata(claim.message_metadata(is_local=True))

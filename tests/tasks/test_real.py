@@ -131,7 +131,7 @@ def test_unique_limit_and_progress_from_the_shell_and_over_http(site: Site) -> N
     assert site.tasks("enqueue", "absent.index", "7", *options)[1].strip() == id
     absorbed = site.http.post("/enqueue/absent.index?unique=product-7&id=other", content="7").json()
     assert absorbed == {"id": id, "url": f"/tasks/{id}"}
-    with site.client._palm_tasks.table.journal.transaction() as tx:
+    with site.client._tasks.table.journal.transaction() as tx:
         tx.execute("UPDATE palm_tasks SET progress = ? WHERE id = ?", [b'{"rows":400,"at":"ann"}', id])
     assert ' progress  {"rows": 400, "at": "ann"}' in site.tasks("show", id)[1]
     status = site.http.get(f"/tasks/{id}").json()
@@ -139,9 +139,8 @@ def test_unique_limit_and_progress_from_the_shell_and_over_http(site: Site) -> N
     [listed] = site.http.get(f"/tasks?id={id}", headers=TOKENS["read"]).json()
     assert listed["progress"] == {"rows": 400, "at": "…"}
     assert site.http.post("/enqueue/absent.index?key=k&limit=many").status_code == 400
-    ignored = site.http.post("/enqueue/absent.index?limit=many").json()  # as in earlier releases
-    assert "ignored unknown query parameters ['limit']" in ignored["warning"]
-    assert site.tasks("delete", id, ignored["id"])[0] == 0
+    assert site.http.post("/enqueue/absent.index?limit=2").status_code == 400
+    assert site.tasks("delete", id)[0] == 0
 
 
 def test_missing_dispatcher_is_reported_by_palm_why_palm_tasks_and_metrics(site: Site) -> None:
@@ -241,7 +240,7 @@ def test_http_manages_schedules(site: Site) -> None:
         ("call", "POST /enqueue/ledger.square?delay=soon", 400),
         ("call", "POST /enqueue/ledger.square?expire=5", 400),
         ("call", "POST /enqueue/ledger.square?after[]=logs", 400),
-        ("call", "POST /enqueue/ledger.square?api_key=x", 202),
+        ("call", "POST /enqueue/ledger.square?api_key=x", 400),
         ("call", "PUT /schedules/a?cron=@daily&route=ledger.square&key=k", 400),
         ("call", "POST /enqueue/ledger.square?at=2030-01-01", 400),
         ("call", "PUT /schedules/a?cron=daily&route=ledger.square", 400),

@@ -1,4 +1,4 @@
-"""Claims on real processes and PostgreSQL: deploys from earlier releases, frozen workers, and a soak test."""
+"""Claims on real processes and PostgreSQL: a deploy from the previous release, frozen workers, and a soak test."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import threading
 import time
 from contextlib import closing, suppress
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from random import Random
 from subprocess import PIPE
@@ -29,7 +28,7 @@ from palm.process import stopping
 from palm.tasks import blocking
 from palm.tasks.transaction import task_transaction
 from tests.gateway.conftest import gateway
-from tests.released.test_together import RELEASES, released, releases_from
+from tests.released.trees import COMMITS, PREVIOUS, released, releases_from
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 from tests.support.cluster import palm as run_palm
 from tests.tasks.invariants import Fault, History, Order, Sample
@@ -92,8 +91,8 @@ def site(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", releases_from(2))
-def test_workers_of_an_earlier_release_share_the_journal_during_a_deploy(site: Site, released: str) -> None:
+@pytest.mark.parametrize("release", [PREVIOUS])
+def test_workers_of_the_previous_release_share_the_journal_during_a_deploy(site: Site, released: str) -> None:
     """The old workers create the tables. Tasks are enqueued at each step, and each of their stages runs once."""
     workers = {server: site.start(server, released) for server in ("front", "back")}
 
@@ -121,19 +120,22 @@ def test_workers_of_an_earlier_release_share_the_journal_during_a_deploy(site: S
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES[3:5])  # 0.6.0 was the first with `limit`
-def test_earlier_release_treats_a_limit_as_one_and_loses_no_unique_task(site: Site, released: str) -> None:
-    """The old worker creates the tables, and a role that may not alter them uses the options after the upgrade."""
-    old, owner_url, role = site.start("front", released), site.url, site.url.rpartition("/")[2]
+@pytest.mark.parametrize("release", [COMMITS["0.4.0"], COMMITS["0.6.0"], PREVIOUS])
+def test_role_that_may_not_alter_tables_uses_a_stored_journal(site: Site, release: str, released: str) -> None:
+    """The journal of the previous release needs no migration."""
+    owner_url, role = site.url, site.url.rpartition("/")[2]
+    enqueue = "tasks", "enqueue", "mail.send", "old", "--journal", owner_url
+    subprocess.run([sys.executable, released, *enqueue], check=True)
     with psycopg.connect(owner_url, autocommit=True) as owner:
-        wait_until(lambda: owner.execute("SELECT to_regclass('palm_tasks')").fetchone()[0], 60, lambda: old.output)
         owner.execute(f"CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
         owner.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}")
     site.url = owner_url.replace("//palm@", f"//{role}@")
     with palm.Client(journal=site.url) as site.client, psycopg.connect(site.url) as connection:
-        with pytest.raises(palm.JournalError, match="palm journal migrate"):
-            site.client.tasks()
-        assert run_palm("journal", "migrate", "--journal", owner_url).returncode == 0
+        if release != PREVIOUS:
+            with pytest.raises(palm.JournalError, match="palm journal migrate"):
+                site.client.tasks()
+            assert run_palm("journal", "migrate", "--journal", owner_url).returncode == 0
+        site.start("front")
         enqueue_unique = partial(site.client.enqueue, "front.plain", {"seconds": [0], "name": "call"}, unique="x")
         waiting = enqueue_unique(delay=3600)
         assert enqueue_unique(connection=connection).id == waiting.id and waiting.cancel()
@@ -141,17 +143,10 @@ def test_earlier_release_treats_a_limit_as_one_and_loses_no_unique_task(site: Si
         ran = enqueue_unique()
         assert ran.result() and enqueue_unique().id != ran.id
 
-        for task in [site.enqueue(["front.waits"], [0.2], key="k", limit=3) for _ in range(4)]:
-            task.result()
-        runs = site.read_log()._runs_by_key()["k"]
-        assert all(first.end <= second.start for first, second in pairwise(runs))
-        site.start("front")
-        tasks = [site.enqueue(["front.waits"], [0.5], key="k", limit=3) for _ in range(12)]
-        tasks[5].result()
-        old.interrupt()
-        assert old.wait() == 0 and all(task.result() for task in tasks)
+        tasks = [site.enqueue(["front.waits"], [0.2], key="k", limit=3) for _ in range(12)]
+        assert all(task.result() for task in tasks)
     site.read_log().check()
-    assert len(site.history._runs_by_key()["k"]) == 16
+    assert len(site.history._runs_by_key()["k"]) == 12
 
 
 def test_transaction_that_is_about_to_unblock_tasks_holds_up_no_other(postgres_url: str) -> None:

@@ -1,9 +1,7 @@
-"""Retries and task options on real processes and real databases, also next to release 0.3.0."""
+"""Retries and task options on real processes and real databases."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -21,11 +19,8 @@ from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.records import Lane, queue_for
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import task_transaction
-from tests.released.test_together import released
 from tests.support.cluster import cluster, wait_until
 from tests.support.forking_cluster import forking_cluster
-
-__all__ = ["released"]  # a fixture
 
 MARKS = str(Path(__file__).with_name("marks.py"))
 
@@ -82,47 +77,6 @@ def test_options_hold_through_a_restart_and_a_kill(journal: str, tmp_path: Path)
         assert len(events(tmp_path, "retried")) == 2 and retried.info().due_at > time.time() + 2000
         table.resume()
         assert paused.result() == b"paused"
-
-
-OLD_CLIENT = """
-import sys, palm
-assert not hasattr(palm, "Retry")
-client = palm.Client(journal=sys.argv[1])
-client.task("failed join").replay()
-client.task("deleted").delete()
-assert client.enqueue("marks.run", sys.argv[2], id="old").result() == b"old"
-assert {info.state for info in client.tasks()} == {"waiting", "done", "failed"} and client.schedules()
-"""
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["334e9b3d"])
-def test_release_0_3_keeps_working_and_runs_nothing_early(journal: str, released: str, tmp_path: Path) -> None:
-    folder, script = str(tmp_path), Path(released).with_name("old_client.py")
-    script.write_text(OLD_CLIENT)
-    with cluster() as real, palm.Client(journal=journal) as client, closing(open_journal(journal)) as opened:
-        real.start("run", MARKS, "--journal", journal, script=released).wait_for("serves at")  # creates the tables
-        TaskTable(opened, "palm").pause("marks.other")
-        client.enqueue("marks.other", folder, id="paused")
-        client.enqueue("marks.run", folder, id="late", expires=0)
-        client.every("* * * * * *", "marks.run", folder, name="tick", overlap=False)
-        keyed = client.enqueue_many("marks.run", [folder] * 2, key="k")
-        cancelled, deleted = client.enqueue_many("marks.run", [folder] * 2, ids=["cancelled", "deleted"], delay=3600)
-        failed_join = client.enqueue("marks.run", folder, id="failed join", after=cancelled)
-        orphan = client.enqueue("marks.run", folder, after=deleted, key="other")
-        cancelled.cancel()
-        join = client.enqueue(
-            "marks.run", folder, after=client.enqueue("marks.run", folder, id="part", delay=1, keep=0)
-        )
-        subprocess.run([sys.executable, script, journal, folder], check=True)
-        wait_until(lambda: "end part" in events(tmp_path, ""), 60, lambda: "the part has not run")
-        assert {line.split()[1] for line in events(tmp_path, "")} == {"old", "part"}
-        real.serve("--journal", journal, script=MARKS)
-        assert join.result() and keyed[-1].result()
-        for task in failed_join, orphan:
-            with pytest.raises(palm.DependencyFailed):
-                task.result()
-        assert events(tmp_path, "paused") == events(tmp_path, "late") == []
 
 
 def test_bulk_enqueues_of_the_same_ids_in_opposite_orders_do_not_deadlock(postgres_url: str) -> None:

@@ -82,13 +82,13 @@ def test_safe_replay_says_which_tasks_need_a_decision_and_why(table: TaskTable, 
 
 
 def test_timeout_is_unsafe_unless_its_worker_has_ruled_out_at_most_once(table: TaskTable, capsys) -> None:
-    stored = {"once": {"_is_at_most_once": True}, "plain": {"_is_at_most_once": False}, "earlier release": {}}
+    stored = {"once": {"_is_at_most_once": True}, "plain": {"_is_at_most_once": False}, "unknown": {}}
     for id, fields in stored.items():
         error = with_definite(HandlerFailed(kind="TimeoutError", text="ran longer than its timeout"), False)
         vars(error).update(fields)
         add_failed(table, id, "shop.pay", error)
     assert "_is_at_most_once" not in run(capsys, "show once")["error"]
-    assert list(run(capsys, "replay --all --safe")["unsafe"]) == ["once", "earlier release"]
+    assert list(run(capsys, "replay --all --safe")["unsafe"]) == ["once", "unknown"]
 
 
 def test_deletion_keeps_the_parents_of_unfinished_tasks(table: TaskTable, capsys) -> None:

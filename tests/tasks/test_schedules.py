@@ -114,7 +114,7 @@ def test_schedule_is_replaced_by_name_and_distinguished_by_payload(sim: Simulati
 
 def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) -> None:
     client, warnings = sim.client(), list[str]()
-    client._palm_core.world.warn = warnings.append
+    client._core.world.warn = warnings.append
     with pytest.raises(BadRequest):
         client.every("61 * * * *", "mail.clean")
     client.every("@daily", "mail.clean")
@@ -127,7 +127,7 @@ def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) 
 
 def test_long_routes_are_reported_whole_and_warn_if_they_share_a_default_name(sim: Simulation) -> None:
     client, warnings = sim.client(), list[str]()
-    client._palm_core.world.warn = warnings.append
+    client._core.world.warn = warnings.append
     route = ["mail.clean"] * 30
     client.every("@daily", [*route, "mail.send"])
     client.every("@daily", [*route, "mail.send"])
@@ -157,7 +157,7 @@ def test_firings_carry_the_headers_of_the_caller_and_its_middleware_but_not_its_
 def test_dispatcher_corrects_a_schedule_that_was_advanced_on_a_wrong_clock(sim: Simulation) -> None:
     client = sim.client()
     client.every("* * * * *", "mail.clean")
-    with client._palm_core.journal.transaction() as tx:
+    with client._core.journal.transaction() as tx:
         tx.execute("UPDATE palm_schedules SET next_at = next_at + 86400")
     sim.run(120)
     assert [round(run.at) for run in RUNS] == [40, 100]
@@ -167,7 +167,7 @@ def test_dispatcher_corrects_a_schedule_that_was_advanced_on_a_wrong_clock(sim: 
 def test_every_corrects_a_schedule_unless_a_dispatchers_clock_agrees_with_it(tmp_path, heartbeat_is_ahead) -> None:
     with palm.Client(journal=tmp_path / "journal.db") as client:
         client.every("* * * * *", "mail.clean")
-        with client._palm_core.journal.transaction() as tx:
+        with client._core.journal.transaction() as tx:
             [(ahead,)] = tx.execute("UPDATE palm_schedules SET next_at = next_at + 86400 RETURNING next_at")
             if heartbeat_is_ahead:
                 columns = "id, namespace, server, seen_at"

@@ -90,7 +90,7 @@ class Worker(palm.RegisteredServer):
             function=function,
             is_own=self.message.id == order["name"] and self.message.headers.get("owner") == order.get("owner"),
             caller=self.message.caller,
-            checkpoint=getattr(self.message, "progress", None),  # earlier releases run this file too
+            checkpoint=self.message.progress,
         )
         has_finished = False
         try:

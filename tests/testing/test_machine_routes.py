@@ -6,7 +6,7 @@ import pytest
 
 import palm
 from palm.testing import PalmMachine, WeakTestWarning
-from palm.testing.machine import MIN_FAILURES
+from palm.testing.machine.palm_machine import MIN_FAILURES
 
 
 class Tested(palm.RegisteredServer):

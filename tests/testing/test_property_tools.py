@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import run_state_machine_as_test
 
 from palm import RegisteredServer
-from palm.testing import Simulation, WeakTestWarning, befall, inject_faults, rules, simulate
+from palm.testing import WeakTestWarning, inject_faults, rules, simulate
 from palm.testing.faults import Crash, Cut, Fault, Freeze, RegistryDown
 from palm.testing.machine import SETTINGS, PalmMachine
 from palm.testing.strategies import LONGEST_S, Topology, fault_scripts, payloads, topologies
@@ -38,10 +38,10 @@ class Shout(RegisteredServer):
         return payload.upper()
 
 
-def run_with_faults(script: list[Fault], inject: Callable[[Simulation, list[Fault]], None] = inject_faults) -> str:
+def run_with_faults(script: list[Fault]) -> str:
     """Return the trace hash of thirty messages under a fault script."""
     with simulate(Shout, name="shout", instances=2, seed=7, service_s=0.1) as sim:
-        inject(sim, script)
+        inject_faults(sim, script)
         lines = [b"line %d" % n for n in range(30)]
         assert Counter(sim.client().map(lines, "shout.up")) == Counter(map(bytes.upper, lines))
         sim.run(15)
@@ -51,10 +51,6 @@ def run_with_faults(script: list[Fault], inject: Callable[[Simulation, list[Faul
 @pytest.fixture(scope="module")
 def trace_without_faults() -> str:
     return run_with_faults([])
-
-
-def test_befall_is_an_alias_of_inject_faults(trace_without_faults: str) -> None:
-    assert run_with_faults(FAULTS[:1], befall) == run_with_faults(FAULTS[:1]) != trace_without_faults
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
@@ -69,7 +65,7 @@ def test_fault_repr_is_valid_code(fault: Fault) -> None:
 
 
 @settings(max_examples=50, deadline=None)
-@given(fault_scripts(NAMES, most=4, within_s=10))
+@given(fault_scripts(NAMES, max_faults=4, within_s=10))
 def test_generated_scripts_respect_their_bounds(script: tuple[Fault, ...]) -> None:
     """The bounds cover the count, order, times and targets."""
     assert len(script) <= 4 and list(script) == sorted(script, key=lambda fault: fault.at)
@@ -115,7 +111,7 @@ def test_payloads_and_topologies_shrink_to_the_simplest() -> None:
 @given(payloads(), topologies(), st.data(), st.integers(0, 2**32))
 def test_generated_worlds_lose_nothing(lines: list[bytes], topology: Topology, data: st.DataObject, seed: int) -> None:
     """All three strategies are combined, as a user would."""
-    script = data.draw(fault_scripts(topology.names("shout"), most=2))
+    script = data.draw(fault_scripts(topology.names("shout"), max_faults=2))
     with topology.simulate(Shout, name="shout", seed=seed) as sim:
         inject_faults(sim, script)
         assert Counter(sim.client().map(lines, "shout.up")) == Counter(map(bytes.upper, lines))
@@ -251,12 +247,7 @@ def test_plugin_imports_nothing_heavy(tmp_path: Path) -> None:
     assert not heavy & loaded
 
 
-@given(
-    payloads(min_size=2, max_size=3, max_bytes=1),
-    payloads(least=2, most=3, most_bytes=1),
-    topologies(max_instances=1),
-    fault_scripts(NAMES, max_faults=1),
-)
-def test_strategies_accept_new_and_old_argument_names(new, old, topology, script):
-    assert all(len(job) in (2, 3) and max(map(len, job)) <= 1 for job in (new, old))
+@given(payloads(min_size=2, max_size=3, max_bytes=1), topologies(max_instances=1), fault_scripts(NAMES, max_faults=1))
+def test_strategies_keep_their_limits(job, topology, script):
+    assert len(job) in (2, 3) and max(map(len, job)) <= 1
     assert topology.instances == 1 and len(script) <= 1

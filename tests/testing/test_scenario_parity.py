@@ -113,7 +113,7 @@ def test_a_generated_fault_spares_new_clients_and_the_last_replica() -> None:
 
 @pytest.mark.long
 @settings(max_examples=15)
-@given(fault_scripts(NAMES, most=6))
+@given(fault_scripts(NAMES, max_faults=6))
 def test_a_correct_server_survives_every_generated_script(script: tuple[Fault, ...]) -> None:
     with simulate(Echo, name="echo", instances=2, service_s=0.5) as sim:
         inject_faults(sim, script)

@@ -280,8 +280,8 @@ def test_control_messages_round_trip(control: Control) -> None:
     assert Codec().decode((encode_control(control),)) == control
 
 
-def test_cancel_looks_like_a_heartbeat_to_older_releases() -> None:
-    """Older releases answer it and skip the unknown field, whereas a new message type would be a bad frame."""
+def test_cancel_travels_inside_a_ping() -> None:
+    """That is where 0.16.0 looks for it."""
     _, body = unpack(encode_control(Cancel(HEADER.job, (3,))))
     control = palm_pb2.Control.FromString(body)
     assert control.WhichOneof("body") == "ping"

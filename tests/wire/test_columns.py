@@ -69,7 +69,7 @@ def test_own_keys_are_never_taken_for_those_of_another_hint(data):
 
 
 def test_parser_of_ordinary_tables_rejects_columns():
-    """Older releases have only that parser. It must not see an empty table."""
+    """Otherwise it would see an empty table."""
     with pytest.raises(BadFrame):
         _parse_table(Columns(CODECS[0], [b"key"], [b"value"], range(1)).encode())
 

@@ -105,7 +105,6 @@ def canonical(part: int) -> pb.Path:
 @given(st.lists(items, min_size=1, max_size=5))
 @example([item_at(1, (FanOut(0, 1, 0, 24), FanOut(1, 2, 0, 20_000)))])  # ends with what looks like a padded position
 def test_paths_are_ordinary_protobuf_in_both_directions(parts: list[int]) -> None:
-    """Older releases read and write paths with the protobuf library."""
     assert [pb.Path.FromString(path) for path in encoded(parts)] == list(map(canonical, parts))
     assert decode_paths(list(map(int, parts)), [canonical(part).SerializeToString() for part in parts]) == parts
 

@@ -10,12 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from palm.core.kinds import KINDS
 from palm.core.message import Instance, Peer, RestartStatus
+from palm.core.release import RELEASE
+from palm.payloads.declared import DeclaredTypes, StringForm
 from palm.wire.client_record import ClientRecord, JobRecord, decode_client, encode_client
 from palm.wire.record import (
     MAX_RECORD_BYTES,
     client_key,
     cluster_prefix,
+    decode_declared,
     decode_instance,
     encode_instance,
     instance_key,
@@ -66,23 +70,46 @@ def test_records_round_trip(instance: Instance) -> None:
 @given(st.dictionaries(NAMES, st.integers(0, 2**31), max_size=5))
 def test_slots_round_trip_with_their_functions(slots: dict[str, int]) -> None:
     found = decode_instance(KEY, encode_instance(replace(GOOD, functions=tuple(slots), slots=tuple(slots.values()))))
-    assert found is not None and found.slots is not None
+    assert found is not None
     assert {function: found.slots_for(function) for function in found.functions} == slots
 
 
-def test_capacities_never_make_a_record_too_large_for_older_releases() -> None:
-    published = set()
-    for count in range(200, 560, 20):
-        bare = replace(GOOD, functions=tuple(f"f{index}" for index in range(count)))
-        encoded = encode_instance(replace(bare, capacities=(100,) * count))
-        assert len(encoded) <= 4096
-        published.add(decode_instance(KEY, encoded).capacity_for("f1"))
-    assert published == {100, 0}
+@pytest.mark.parametrize("count", [1, 500, 20_000])
+def test_record_of_any_size_states_its_release_and_types(count: int) -> None:
+    """The largest has no room for its capacities."""
+    functions = tuple(f"f{index}" for index in range(count))
+    instance = replace(GOOD, functions=functions, capacities=(100,) * count, takes_shipped=True)
+    declared = dict.fromkeys(functions, DeclaredTypes(StringForm.UNION))
+    encoded = encode_instance(instance, declared)
+    found = decode_instance(KEY, encoded)
+    assert (found.release, found.takes_shipped, found.capacity_for("f0")) == (RELEASE, True, 100 * (count < 20_000))
+    assert decode_declared(found, encoded) == declared
 
 
-def test_record_of_an_older_release_has_no_slots() -> None:
-    found = decode_instance(KEY, changed())
-    assert found is not None and found.slots is None and found.slots_for("f") == 0
+FLAGS = "confirms_parts", "hands_over", "monitoring", "offers", "packed", "selects"
+
+
+@given(
+    kind=st.sampled_from([kind.published_name for kind in KINDS.values()]),
+    allows_files=st.booleans(),
+    release=st.sampled_from([None, "0.14.0", "0.15.0", "0.16.0", "unknown", RELEASE, "1.0.0"]),
+    dropped=st.sets(st.sampled_from([*FLAGS, "shipped", "capacities"]), max_size=2),
+)
+def test_instance_is_too_old_only_if_its_record_proves_it(kind, allows_files, release, dropped) -> None:
+    """Release 0.16.0 can omit its release and "shipped", and a later one may omit the flags."""
+    whole = json.loads(encode_instance(replace(GOOD, kind=kind, allows_files=allows_files)))
+    record = {name: value for name, value in (whole | {"release": release}).items() if value and name not in dropped}
+    lacks_flag = any(flag in whole for flag in dropped.intersection(FLAGS))
+    found = decode_instance(KEY, json.dumps(record).encode())
+    assert found.is_too_old == (release in ("0.14.0", "0.15.0") or (release is None and lacks_flag))
+    assert bool(found.refusal) == found.is_too_old
+
+
+def test_record_has_the_flags_that_the_previous_release_reads() -> None:
+    record = json.loads(encode_instance(replace(GOOD, allows_files=True)))
+    assert {flag for flag in FLAGS if record.get(flag)} == set(FLAGS) - {"packed"} and record["files"] == 2
+    record = json.loads(encode_instance(replace(GOOD, kind="ReduceServer")))
+    assert {flag for flag in FLAGS if record.get(flag)} == set(FLAGS) - {"offers", "selects"}
 
 
 def test_record_is_readable_json() -> None:
@@ -183,7 +210,6 @@ def test_record_under_another_key_decodes_to_none(key: str) -> None:
 
 
 def test_a_record_of_the_maximum_size_is_read() -> None:
-    """The limit is exactly 4 KiB."""
     room = MAX_RECORD_BYTES - len(encode_instance(replace(GOOD, host="")))
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * room))) is not None
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * (room + 1)))) is None

@@ -75,7 +75,7 @@ TOPICS = {
         "Hypothesis and invariant API",
         "property-tests",
         "ModelMachine result_of LostAnswer PalmMachine "
-        "payloads topologies fault_scripts inject_faults befall Crash Cut "
+        "payloads topologies fault_scripts inject_faults Crash Cut "
         "Freeze RegistryDown ledger_is_exact nothing_is_open linearizable Operation check_reduction",
         module="palm.testing",
     ),

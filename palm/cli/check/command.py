@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, TextIO
 
 from palm.cli.check.call_options import add_call_options, parse_calls
 from palm.cli.check.interruption import Interruption
-from palm.cli.check.only_option import add_only_option, recover_target
 from palm.cli.loading import program_of
 from palm.cli.options import add_json_option, seconds, whole_number
 from palm.cli.output import print_error, print_notice, print_text
@@ -38,8 +37,10 @@ BUDGET_S = 60
 def add_arguments(parser: CommandParser) -> None:
     add = parser.add_argument
     forms = "server.py, server.py:Class, module:Class or a module of Django tasks"
-    target = add("target", metavar="SERVER", help=forms)
-    add_only_option(parser, target)
+    add("target", metavar="SERVER", help=forms)
+    add(
+        "--only", action="append", default=[], metavar="FUNCTION", help="function to check, instead of all (repeatable)"
+    )
     add_call_options(parser)
     add("--examples", type=Path, metavar="FILE", help="calls from `pytest --palm-save-calls`, used beside the others")
     add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
@@ -82,7 +83,6 @@ def _check(args: argparse.Namespace) -> int:
     from palm.testing.server_check.saved.records import read_records
     from palm.testing.server_check.trials import Trials
 
-    recover_target(args)
     folder, program = Path.cwd(), program_of(args.target, ())
     before, calls = parse_calls(args)
     plan = None if args.replay is None else Plan.parse(args.replay.removeprefix(ONE_INSTANCE))

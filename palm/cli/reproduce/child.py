@@ -63,6 +63,7 @@ def _run(project: Project, message: Message, debugs: bool, report: Callable[[Eve
         print(f"warning: the import continued after an error that production may not have: {refusal}")
     SetupConnections().close()
     with Simulation() as sim, guard.serving(sim):
+        sim.file_reads.are_steps = True
         run = SimulatedRun(sim, message, report, print_text)
         run.start_servers(servers, setup)
         if debugs:

@@ -75,14 +75,12 @@ def add_arguments(parser: CommandParser) -> None:
         help="run in the simulator or on real processes (default: sim); a real run replaces the database's URL in "
         "`env`, but cannot redirect a URL in the code or in a .env file",
     )
-    etcd = parser.add_argument(
+    parser.add_argument(
         "--etcd",
         choices=["local", "containers"],
         default="local",
         help="how to run etcd for --world real (default: local; containers use $PALM_ETCD_IMAGE)",
     )
-    # This abbreviation would be ambiguous with --explore.
-    parser.add_argument("--e", dest="etcd", choices=etcd.choices, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     parser.add_argument("--compare", action="store_true", help="compare a simulated run with a real one (see --world)")
     parser.add_argument(
         "--scale", type=_scale, default=1.0, metavar="F", help="multiply a real run's message counts and times by F"
@@ -101,7 +99,6 @@ def run(args: argparse.Namespace) -> int:
     from palm.cli.simulate.shrink import DEFAULT_SHRINK_S
     from palm.cli.simulate.sweep import run_sweep, worst_exit_code
     from palm.lab.sweep import SweepTask, derived_seeds
-    from palm.scenario.fake_compatibility import analyze_fakes
     from palm.scenario.scenario import load
 
     if args.explore:
@@ -119,8 +116,6 @@ def run(args: argparse.Namespace) -> int:
         scenarios = {path: load(path) for path in dict.fromkeys(args.scenario)}
         tasks: list[SweepTask] = []
         for path, scenario in scenarios.items():
-            for warning in analyze_fakes(scenario).warnings():
-                print_notice("simulate", f"{path}: {warning}")
             seeds: Sequence[int] = scenario.runs.seeds.pinned[:1]
             if args.seed is not None or args.seeds is not None:
                 seeds = args.seeds if args.seeds is not None else [args.seed]

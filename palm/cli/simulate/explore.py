@@ -82,7 +82,6 @@ def _show(search: FaultSearch) -> None:
         fault = f"{NOUNS[kind]} {'after' if kind.is_kill else 'of'} {describe_location(location)}"
         print_text(f"missed  the {fault} {'did not happen' if kind.is_kill else 'was not tested'}: {reason}")
     print_warning(baseline.total_failure)
-    print_warning(baseline.private_variables)
     print_notes(_notes(search))
 
 

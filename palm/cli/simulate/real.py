@@ -98,7 +98,6 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
         return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
     print_text(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_option(args.scale)}")
     print_text(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
-    print_warning(sim.private_variables)
     for world, warning in (("in the simulator", sim.total_failure), ("on real processes", real.total_failure)):
         if warning:
             print_warning(f"{world}, {warning}")

@@ -54,7 +54,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_outpu
             simulated_s += outcome.result.simulated_s
             repeated += outcome.result.repeated
             coverage.add(outcome.task.path, outcome.combinations)
-            if warning := outcome.result.total_failure or outcome.result.private_variables:
+            if warning := outcome.result.total_failure:
                 warnings.setdefault(outcome.task.path, f"with seed {outcome.task.seed}, {warning}")
             # A failed run prints its own notes. Those of other seeds mostly differ in their numbers, so keep the first.
             if outcome.result.notes and not outcome.exit_code:

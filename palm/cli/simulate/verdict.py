@@ -28,7 +28,6 @@ def as_json(result: Result) -> dict[str, Any]:
         "ledger": result.ledger._asdict(),
         "waits": list(result.unfinished),
         "repeated": result.repeated,
-        **({"warning": result.private_variables} if result.private_variables else {}),
         **({"notes": list(result.notes)} if result.notes else {}),
     }
 
@@ -38,7 +37,6 @@ def print_result(result: Result, path: str) -> None:
     print_text(f"palm simulate {path} --seed {result.seed}")
     print_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
     print_warning(result.total_failure)
-    print_warning(result.private_variables)
     print_notes(result.notes)
     if result.random_faults:
         print_text("\n  ".join(["generated faults", *result.random_faults]))

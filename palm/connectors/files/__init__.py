@@ -3,6 +3,6 @@
 from palm.connectors.files.connector import Files as Files
 from palm.connectors.files.read_options import ReadOptions
 
-# Pickles name a module from which 0.6.0 can import the class too. It must be loaded, or cloudpickle copies the class.
+# Stored pickles name this package. The module that a class names must be loaded, or cloudpickle copies the class.
 Files.__module__ = "palm.connectors.files"
 ReadOptions.__module__ = "palm.connectors.files"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import os
 from functools import cache, partial
@@ -28,6 +27,7 @@ from palm.connectors.files.storage.locations import (
 )
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError, ResultRejected
+from palm.moved import current_files_state
 from palm.named_jobs.azure_containers import container_in, without_container
 from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink, SourceJournal
 from palm.named_jobs.job_types import JobTypes
@@ -105,8 +105,6 @@ class Files(FileConnector):
     """
 
     _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"
-    # Newer attributes have a prefix, because programs subclass `Files`, and may use the obvious names.
-    _palm_write_options: WriteOptions = WriteOptions()
 
     def __init__(
         self,
@@ -149,9 +147,9 @@ class Files(FileConnector):
                 "incremental= applies to a source, and replace= and partition_by= to a sink: "
                 "pass them to different Files"
             )
-        # An earlier release cannot unpickle `WriteOptions`, and so refuses exactly the objects that have a new option.
-        if incremental or write_options != WriteOptions():
-            self._palm_is_incremental, self._palm_write_options = incremental, write_options
+        # Programs subclass `Files`, and may use the obvious names. Stored pickles have the names of all attributes.
+        self._palm_is_incremental = incremental
+        self._palm_write_options = write_options
         self._url = absolute_url(os.fspath(path))
         self._is_directory = os.fspath(path).endswith("/")
         self._options = ReadOptions(
@@ -173,9 +171,7 @@ class Files(FileConnector):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         Files.__init__(self, state["_url"])  # sets the attributes that an earlier release's pickle lacks
-        vars(self).update(state)
-        if "_chunk" in state:  # release 0.3.0 kept it apart from the other options
-            self._options = dataclasses.replace(self._options, chunk=vars(self).pop("_chunk"))
+        vars(self).update(current_files_state(state))
 
     @property
     def is_one_file(self) -> bool:
@@ -201,7 +197,7 @@ class Files(FileConnector):
 
     def describe(self) -> str:
         """Internal: identify the files. The description omits the parsing options, so that the user can correct these
-        options and still resume the job. It has the options that earlier releases lack, so that they refuse the job.
+        options and still resume the job.
         """
         options = {
             "format": self._options.format,
@@ -373,7 +369,7 @@ def _open_source(files: Files) -> FileSource:
 def _needs_own_records(sink: Files, sinks: Sequence[Sink]) -> bool:
     """Whether an earlier sink of the job has the same path in another container, and so the same `Location.key`.
 
-    Equal folders that are only added to can share their records, as they did in release 0.9.0.
+    Equal folders that are only added to share their records, as those of stored jobs do.
     """
     url = without_secrets(sink._url)
     for other in takewhile(lambda other: other is not sink, sinks):

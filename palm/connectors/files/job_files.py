@@ -20,7 +20,7 @@ MAX_NAMED_PARTITIONS = 40
 _TOKENS_PER_QUERY = 500
 
 _OUTPUT_ID = r"(?:[3-9][0-9]{11}|000[0-9]{9})[ab]*"
-"""Matches a commit's number. It counts 5 ms since 1970, or commits in 0.3.0, so it is never like 202612301200."""
+"""Matches a commit's number: 5 ms steps since 1970, or a count in files of 0.3.0. It is never like 202612301200."""
 _ATTEMPT_ID = r"[0-9]{7,}-[0-9]{11,}-[0-9]{4,}-[0-9a-f]{8}"
 _DATED_NAME = r"(?:19|20)[0-9]{6}-000[0-9]{9}"
 """Matches a date followed by a counter, as in BigQuery's exports."""
@@ -30,7 +30,7 @@ ANY_FILE_ID = re.compile(rf"(?<![0-9a-f]){FILE_ID}(?![0-9a-z])")
 """Finds such an id in a name, without knowing the sink's path."""
 
 _URL = re.compile(r"""(?:direct )?Files\(('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
-"""Matches the start of `Files.describe`, which is the only place where release 0.8.0 stores a job's path."""
+"""Matches the start of `Files.describe`, which is the only place where the journal has a job's path."""
 
 
 class Writer(NamedTuple):

@@ -13,7 +13,7 @@ from palm.errors import BadRequest
 
 
 class Selection(tuple[str, ...]):
-    """The value of `select`. Releases up to 0.8.0 would drop it from a pickle, but fail to load this class."""
+    """The value of `select`. Stored pickles of `Files` name this class."""
 
     @classmethod
     def of(cls, select: object) -> Selection:

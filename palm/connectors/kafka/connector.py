@@ -15,7 +15,8 @@ from palm.connectors.kafka.kafka_source import KafkaSource
 from palm.connectors.kafka.kafka_topic import OFFSET_RESET, Topic, library, log, normalized_config
 from palm.core.route import RouteText
 from palm.errors import BadRequest, ConnectorError
-from palm.named_jobs.connector import Batch, Connector, JobContext, Output
+from palm.moved import current_kafka_state
+from palm.named_jobs.connector import Batch, Connector, JobContext, Output, is_one_file, replaces_folder
 from palm.named_jobs.jobs import NamedJobs
 from palm.named_jobs.run import Run
 from palm.payloads.codecs import encode_value
@@ -94,12 +95,7 @@ class Kafka(Connector):
         self._stopping: threading.Event | None = None
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if isinstance(state["_topic"], str):  # release 0.3.0 kept the topic's settings in separate attributes
-            config = dict(state["_config"])
-            servers = config.pop("bootstrap.servers")
-            defaults = Topic(servers, "", None, {}).config.items()
-            own = normalized_config({name: value for name, value in config.items() if (name, value) not in defaults})
-            state = state | {"_topic": Topic(servers, state["_topic"], state["_partition"], own)}
+        state = current_kafka_state(state)
         Kafka.__init__(self, state["_topic"].servers, state["_topic"].name)  # sets the attributes that `state` lacks
         vars(self).update(state)
 
@@ -163,9 +159,9 @@ class Kafka(Connector):
         if not 0 <= worker < workers:
             raise BadRequest(f"worker is {worker} and workers is {workers}: number the workers from 0")
         sinks = [] if into is None else into if isinstance(into, list | tuple) else [into]
-        if any(getattr(sink, "is_one_file", False) for sink in sinks):
+        if any(map(is_one_file, sinks)):
             raise BadRequest("the jobs would overwrite each other's output file: put {id} in its path")
-        if any(getattr(sink, "replaces_folder", False) for sink in sinks):
+        if any(map(replaces_folder, sinks)):
             raise BadRequest("the jobs would delete each other's output files: omit replace=True, or run a single job")
         with self._topic.translating_errors():
             admin = self._topic.admin()

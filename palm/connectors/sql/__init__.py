@@ -2,5 +2,5 @@
 
 from palm.connectors.sql.database import UserDatabase as UserDatabase
 
-# Pickles name a module from which 0.6.0 can import the class too. It must be loaded, or cloudpickle copies the class.
+# Stored pickles name this package. The module that a class names must be loaded, or cloudpickle copies the class.
 UserDatabase.__module__ = "palm.connectors.sql"

@@ -68,7 +68,7 @@ class Query(Connector):
     Every `?` is a placeholder, so use `jsonb_exists` instead of PostgreSQL's operator `?`.
     """
 
-    __module__ = "palm"  # the name in pickles, which every release can import
+    __module__ = "palm"  # the name in stored pickles
 
     def __init__(
         self,

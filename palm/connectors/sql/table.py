@@ -65,7 +65,7 @@ class Table(Connector):
     See docs/sources-and-sinks.md#writing-a-table for partial updates and rejected results.
     """
 
-    __module__ = "palm"  # the name in pickles, which every release can import
+    __module__ = "palm"  # the name in stored pickles
 
     _sent_rows: SentRows | None = None
 
@@ -271,7 +271,7 @@ def _write_with_stored_keys(
 
 
 def _has_begun(job: JobContext) -> bool:
-    """Whether the job has read messages. Releases up to 0.4.0 accepted longer names, and their jobs must resume."""
+    """Whether the job has read messages. A stored job may have a name that is now too long, and must resume."""
     with job.journal.transaction(read_only=True) as tx:
         return bool(tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [job.id]))
 

@@ -14,7 +14,7 @@ from typing import Sequence
 
 from msgspec import Struct
 
-from palm.core.kinds import KINDS
+from palm.core.kinds import SELF_ROUTING_KINDS
 from palm.core.message import Peer
 from palm.core.peers.link import Link
 from palm.core.peers.links import Links
@@ -27,9 +27,6 @@ MAX_CHOICES = 3
 
 MAX_CONNECTIONS = 128
 """A key opens no connection while the client has this many to the server, because each one carries heartbeats."""
-
-SELF_ROUTING_KINDS = frozenset(name for name, kind in KINDS.items() if kind.parallel or kind.is_sink or kind.stateful)
-"""The kinds of server that choose the instance for a message themselves."""
 
 _PEER = attrgetter("instance.peer")
 

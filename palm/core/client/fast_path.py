@@ -32,12 +32,13 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple
 
-from palm.core.client.affinity import SELF_ROUTING_KINDS, Preference, ranked
+from palm.core.client.affinity import Preference, ranked
 from palm.core.client.flights import Flight
 from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
+from palm.core.kinds import SELF_ROUTING_KINDS
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER_NS
 from palm.core.peers.link import IN_TRANSIT_BYTES, Link, with_room_in_transit

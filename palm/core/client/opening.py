@@ -10,14 +10,15 @@ from palm.core.client.affinity import affinity_error
 from palm.core.client.jobs import JobState
 from palm.core.client.reduction_pipeline import ReductionPipeline
 from palm.core.delivery.joins import branch_mismatch
-from palm.core.effect import Effect, Ended, Ready, WatchServer
+from palm.core.effect import Effect, Ended, LogWarning, Ready, WatchServer
 from palm.core.kinds import KINDS
 from palm.core.live.refusals import refusal_text
+from palm.core.message import Peer
 from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.core.text.names import BUILT_IN, SPLITS
-from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
+from palm.errors import BadRequest, NoSuchFunction, NoSuchServer, PalmError, did_you_mean
 
 
 class JobStarter:
@@ -40,6 +41,7 @@ class JobStarter:
         """The watched servers whose initial list of instances has arrived from the registry."""
         self._unready: dict[int, JobState] = {}
         """Jobs that cannot start yet, because a server on their route has no running instance."""
+        self._reported: set[Peer] = set()
 
     def open(self, job: JobState, now: int) -> list[Effect]:
         self._jobs[job.id.number] = self._unready[job.id.number] = job
@@ -72,7 +74,9 @@ class JobStarter:
         self.apply_at_most_once(job)
         # No other job may call that function, or a gateway would lend its rights to anybody.
         has_splits = job.spec.avoided is not None and job.route[0].function in SPLITS
-        error = None if has_splits else denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
+        error = _too_old_error(job.route, self._links)
+        if error is None and not has_splits:
+            error = denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
         if error is None and not job.header.live:
             error = _live_error(job, self._links)
         if error is None and job.spec.affinity:
@@ -85,8 +89,17 @@ class JobStarter:
         job.ready = True
         del self._unready[number]
         job.progress_at = now
+        warnings = self._report_old_instances(job.route)
         self._pipeline.split_route(job)
-        return [Ready(number), *self._request_input(job, now)]
+        return [*warnings, Ready(number), *self._request_input(job, now)]
+
+    def _report_old_instances(self, route: Route) -> list[Effect]:
+        """Log the refusal of each instance that a job cannot use, once. The job runs on the other instances."""
+        links = (link for stage in route for link in self._links.for_server(stage.server).values())
+        old = [link.instance for link in links if link.instance.is_too_old]
+        unreported = {instance.peer: instance.refusal for instance in old if instance.peer not in self._reported}
+        self._reported.update(unreported)
+        return [LogWarning(refusal) for refusal in unreported.values()]
 
     def apply_at_most_once(self, job: JobState) -> None:
         """Make the job at-most-once if any instance declares one of the route's functions to be at-most-once, and
@@ -99,6 +112,16 @@ class JobStarter:
             can_be_live = job.spec.accepts_live and len(job.route) == 1
             if can_be_live and any(stage.function in instance.live for instance in instances):
                 job.make_live()
+
+
+def _too_old_error(route: Route, links: Links) -> PalmError | None:
+    """Return the refusal if only instances of an unsupported release could take the messages of a stage."""
+    for stage in route:
+        instances = [link.instance for link in links.for_server(stage.server).values()]
+        receivers = [instance for instance in instances if instance.accepts_messages] or instances
+        if all(instance.is_too_old for instance in receivers):
+            return NoSuchServer(receivers[0].refusal)
+    return None
 
 
 def _live_error(job: JobState, links: Links) -> PalmError | None:

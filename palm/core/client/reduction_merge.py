@@ -171,7 +171,7 @@ class TableFinish:
         table, self._unfinished = self._unfinished, Table()
         by_keys, by_bytes = len(table.keys) // FINISH_REQUEST_KEYS, sum(map(len, table.values)) // FINISH_REQUEST_BYTES
         count = min(len(table.keys), max(MIN_FINISH_REQUESTS, by_keys, by_bytes))
-        prefix = self._codec.finish_prefix + self._codec.takes_rows
+        prefix = self._codec.finish_request_prefix
         # The first keys are often the most frequent and the largest, so each request gets keys from the whole table.
         requests = [prefix + self._codec.encode(table[start::count]) for start in range(count)]
         self._unanswered = dict(enumerate(requests))
@@ -197,5 +197,5 @@ def start_merge(tables: list[bytes], codec: TableCodec, reducer: Stage, *, is_la
 
 
 def _size(entries: list[FoldEntry]) -> int:
-    sizes = [len(entry.key) + len((entry.identity or "").encode()) + len(entry.value) for entry in entries]
+    sizes = [len(entry.key) + len(entry.identity.encode()) + len(entry.value) for entry in entries]
     return sum(sizes) + ENTRY_OVERHEAD_BYTES * len(entries)

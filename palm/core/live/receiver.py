@@ -54,7 +54,7 @@ class LiveReceiver:
         """Return the results that are now next in order, in the groups in which they were sent."""
         self._resends = max(self._resends, frame.resends)
         self._confirmed_limit = max(self._confirmed_limit, frame.max_results)
-        self._max_results = max(self._max_results, frame.max_results)  # 0.11.0 always begins with the full window
+        self._max_results = max(self._max_results, frame.max_results)  # a first limit is only a request
         self._sent = max(self._sent, frame.first + len(frame.results))
         if frame.results and self._received <= frame.first < self._max_results:
             self._ahead[frame.first] = frame.results

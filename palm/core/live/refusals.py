@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from palm.core.message import Failure, Header, Peer
+from palm.core.release import old_peer_refusal
 from palm.core.route import Stage
 
 
@@ -14,10 +15,7 @@ def refusal_text(stage: Stage, *, stages: int, is_stream: bool) -> str:
             "other stages from the reader or from the generator"
         )
     if is_stream:
-        return (
-            f"{stage} has live=True, which this client cannot read: upgrade it, and its gateway if it uses one, to a "
-            "release of PALM after 0.10.0"
-        )
+        return f"{stage} has live=True, which this client cannot read: {old_peer_refusal('it or its gateway')}"
     return f"{stage} has live=True, so it cannot run as a call, a job or a task: read it with `stream`"
 
 

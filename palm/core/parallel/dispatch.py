@@ -206,15 +206,6 @@ class Dispatch:
                 self.table.suspects.deaths.pop((header, sequence), None)
         return list(groups.items())
 
-    def requeue_all_of(self, worker: Peer) -> None:
-        """Requeue the messages of a worker that has become unable to run its functions. At-most-once messages are not
-        requeued, because they may already have started.
-        """
-        for unit in list(self.workers[worker].units):
-            if not unit.header.at_most_once:
-                indices = self.table.unfinished_indices(unit)
-                self.on_undelivered(worker, unit.header, [unit.messages.sequences[i] for i in indices])
-
     def on_undelivered(self, worker: Peer, header: Header, sequences: Sequence[int], cutoff: int = 0) -> None:
         """Requeue the messages of a batch that could not be delivered to the worker.
 

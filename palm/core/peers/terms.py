@@ -13,10 +13,7 @@ the registry has lost data in either of two cases. In the first case, the term o
 offset that the instance remembers. In the second case, the leader's term is lower than a term that the instance has
 already seen. An instance that detects data loss stores the highest term that it has seen as the new term offset, and
 deletes the leader's key in the same transaction. After the registry has lost data, each new election term is the stored
-offset plus the registry revision. That sum exceeds every term that a live instance remembers. Instances running earlier
-releases do not write a term offset. An instance of an earlier release can follow a leader whose term includes an
-offset. However, if an instance of an earlier release wins the election, its leader key is deleted so that another
-instance takes over.
+offset plus the registry revision. That sum exceeds every term that a live instance remembers.
 
 There is one known limitation: after the registry loses data, a new instance may be elected with the same term as a
 leader that has not noticed the loss yet. Two instances with the same election term both act as leaders, until an

@@ -1,8 +1,7 @@
 """The keys of a reduction. Two keys are the same if they are equal in Python, as in a dict.
 
-A key's encoding cannot decide that: `None` and `""` have the same bytes, and `1` and `1.0` do not. Older releases group
-by those bytes, so they must not change. Every key that is not `bytes` therefore also has an *identity*, a text that is
-the same for equal keys and differs for all others.
+A key's encoding cannot decide that: `None` and `""` have the same bytes, and `1` and `1.0` do not. Every key that is
+not `bytes` therefore also has an *identity*, a text that is the same for equal keys and differs for all others.
 """
 
 from __future__ import annotations

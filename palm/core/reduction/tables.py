@@ -28,7 +28,7 @@ class FoldEntry(msgspec.Struct, frozen=True, gc=False):
     value: bytes
     first: int
     failed: bool = False
-    identity: str | None = ""
+    identity: str = ""
 
     @property
     def group(self) -> bytes | str:
@@ -48,22 +48,18 @@ class Table:
     which increases in the order in which the job first produced the keys.
     """
     failed: list[bool] = field(default_factory=list)
-    identities: list[str] | None = field(default_factory=list)
-    """The keys' identities (see `palm.core.reduction.keys`), or None if an older release has handled the table."""
+    identities: list[str] = field(default_factory=list)
+    """The keys' identities (see `palm.core.reduction.keys`)."""
 
     @classmethod
     def of(cls, entries: Sequence[FoldEntry]) -> Table:
-        table = cls(
+        return cls(
             keys=[entry.key for entry in entries],
             values=[entry.value for entry in entries],
             firsts=[entry.first for entry in entries],
             failed=[entry.failed for entry in entries],
-            identities=None,
+            identities=[entry.identity for entry in entries],
         )
-        identities = [entry.identity for entry in entries if entry.identity is not None]
-        if len(identities) == len(entries):  # otherwise an older release has handled some of the entries
-            table.identities = identities
-        return table
 
     @classmethod
     def concatenate(cls, tables: Iterable[Table]) -> Table:
@@ -75,43 +71,34 @@ class Table:
             whole.values += table.values
             whole.firsts += table.firsts
             whole.failed += table.failed
-            if whole.identities is None or table.identities is None:
-                whole.identities = None
-            else:
-                whole.identities += table.identities
+            whole.identities += table.identities
         return whole
 
     def __iter__(self) -> Iterator[FoldEntry]:
-        return map(FoldEntry, self.keys, self.values, self.firsts, self.failed, self.identities or repeat(None))
+        return map(FoldEntry, self.keys, self.values, self.firsts, self.failed, self.identities)
 
     def groups(self) -> Sequence[bytes | str]:
         """Return `FoldEntry.group` for each entry."""
-        if self.identities is None or not any(self.identities):
+        if not any(self.identities):
             return self.keys
         return [identity or key for identity, key in zip(self.identities, self.keys, strict=True)]
 
     def has_mixed_keys(self) -> bool:
         """Whether only some keys have an identity. In a map-reduce, equal keys may then not have been merged."""
-        return self.identities is not None and any(self.identities) and not all(self.identities)
+        return any(self.identities) and not all(self.identities)
 
     def compress(self, selectors: list[bool]) -> Table:
         """Return the entries whose selector is true."""
-        identities = None
-        if self.identities is not None:
-            identities = list(compress(self.identities, selectors))
         return Table(
             list(compress(self.keys, selectors)),
             list(compress(self.values, selectors)),
             list(compress(self.firsts, selectors)),
             list(compress(self.failed, selectors)),
-            identities,
+            list(compress(self.identities, selectors)),
         )
 
     def __getitem__(self, part: slice) -> Table:
-        identities = None
-        if self.identities is not None:
-            identities = self.identities[part]
-        return Table(self.keys[part], self.values[part], self.firsts[part], self.failed[part], identities)
+        return Table(self.keys[part], self.values[part], self.firsts[part], self.failed[part], self.identities[part])
 
     def partition_numbers(self) -> list[int]:
         """Return the partition of each entry, by a hash of its key that is the same in every process."""
@@ -123,7 +110,7 @@ class Table:
 
     def partition(self, numbers: list[int]) -> list[Table]:
         """Split the table into `PARTITIONS` tables, given the result of `partition_numbers`."""
-        if self.identities is None or any(self.identities) or any(self.failed):
+        if any(self.identities) or any(self.failed):
             return list(map(Table.of, scatter(self, numbers)))
         # Usually the last two columns have only their defaults, and no object has to be created for each entry.
         key_lists = scatter(self.keys, numbers)
@@ -170,9 +157,7 @@ class FinishedKeys(NamedTuple):
             values.append(first_row)
             values += later_rows
         counts = [1 + len(later_rows) for later_rows in self.later_rows]
-        identities = None
-        if table.identities is not None:
-            identities = _repeat_each(table.identities, counts)
+        identities = _repeat_each(table.identities, counts)
         keys = _repeat_each(table.keys, counts)
         return Table(keys, values, _repeat_each(table.firsts, counts), _repeat_each(table.failed, counts), identities)
 
@@ -192,7 +177,7 @@ def scatter(column: Iterable[Any], numbers: list[int]) -> list[list[Any]]:
 
 class TableCodec(NamedTuple):
     """Functions that encode and decode partial results. The encoding functions are passed in as arguments because
-    `palm.core` may not import `palm.wire`.
+    `palm.core` may not import `palm.wire`. Those that decode raise `BadFrame` for a table from a peer that is too old.
     """
 
     encode: Callable[[Table], bytes]
@@ -210,7 +195,7 @@ class TableCodec(NamedTuple):
     finish_metadata: bytes
     """The metadata that tells a map-reduce that the client will have its keys finished."""
     finish_prefix: bytes
-    """Precedes a table whose keys are to be finished, and the table of their results."""
-    takes_rows: bytes
-    """Follows that prefix in a request. The answer may then have several rows for a key, and leave keys unfinished."""
+    """Precedes the results of `finish`. They may have several rows for a key, and leave keys unfinished."""
+    finish_request_prefix: bytes
+    """Precedes a table whose keys are to be finished."""
     count_unfinished: Callable[[bytes], int]

@@ -122,7 +122,7 @@ class Rejections:
         too, so it needs no attempt numbers for at-most-once parts.
         """
         header = accepted.header
-        if header.direction or accepted.sender not in self._callers.paced_callers():
+        if header.direction or accepted.sender not in self._callers:
             return False
         return self._state.draining or not (header.at_most_once and header.parts)
 
@@ -153,7 +153,7 @@ class Rejections:
         if not items or (header.direction and not self._state.can_return_to_leader(header)):
             return []
         # A sender that has begun to drain since it recalled the messages is still waiting for them.
-        is_recalled = retry is None and accepted.sender in self._callers.paced_callers()
+        is_recalled = retry is None and accepted.sender in self._callers
         accepts_returns = self._callers.accepts_returns(accepted.sender) or is_recalled
         if not header.direction and (header.stage == 0 or accepted.header.direction or not accepts_returns):
             return self.send_rejection(table, header, items, status, now, retry if header.stage == 0 else None)

@@ -55,10 +55,6 @@ class ServerState:
     """The peer id of this worker's leader, or None if there is none."""
     outgoing_leaders: dict[int, Peer] = field(default_factory=dict)
     """The leaders that have resigned in a drain and are finishing their messages, by term."""
-    leader_accepts_returns: bool = False
-    """Whether this worker may return unstarted messages to its leader. Leaders of releases up to 0.2.0 do not accept
-    returned messages.
-    """
 
     @property
     def rejection_status(self) -> Status:
@@ -81,8 +77,8 @@ class ServerState:
         return peer == self.leader or peer in self.outgoing_leaders.values()
 
     def can_return_to_leader(self, header: Header) -> bool:
-        """Whether the leader that has sent messages with this header accepts returned messages."""
-        return self.leader_accepts_returns or header.term in self.outgoing_leaders
+        """Whether there is still a leader to which messages with this header can be returned."""
+        return self.leader is not None or header.term in self.outgoing_leaders
 
     def with_latest_sender(self, table: DedupTable, header: Header) -> Header:
         """Return a version of `header` that addresses results to the client or leader that most recently sent the job's

@@ -10,12 +10,13 @@ from functools import partial
 from typing import Any, Sequence
 
 from palm.connectors.files.connector import Files, FilesInternals
-from palm.connectors.files.storage.locations import Location
+from palm.connectors.files.formats.format_table import FORMATS, format_of
+from palm.connectors.files.read_options import ReadOptions
+from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Branching, Route
 from palm.core.text.names import SHIPPED, SPLIT
-from palm.direct.client.chunk_needs import ChunkNeeds
 from palm.direct.client.failures import load_failed_keys
 from palm.direct.client.file_server import FileServer
 from palm.direct.client.permissions import share_like_parent
@@ -81,10 +82,7 @@ class DirectJob:
         source = FilesInternals(self._source)
         list_input = source.start_listing(self._sinks)
         context.threads.wait_until_opened()
-        must_select = bool(source.read_options.select)
-        workers = Workers(
-            context.client.core, context.threads, self._route[0].server, self._function, must_select=must_select
-        )
+        workers = Workers(context.client.core, context.threads, self._route[0].server, self._function)
         workers.check_any_allowed()
         self._source.open(run.job)
         writes_tables = writes_tables_as_rows(context.traits.types, self._sinks)
@@ -92,13 +90,8 @@ class DirectJob:
         plan = Plan(context, source, location, listing, len(workers), writes_tables=writes_tables)
         file_server = self._share_files(context, location, stack)
         publisher = Publisher(context, plan, self._sinks)
-        if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
-            workers.require_current()
-        sink_formats = [target.format for target in publisher.targets()]
-        needs = ChunkNeeds(source.read_options, plan.splits.values(), sink_formats, context.traits.types)
-        needs.warn_of_rows_as_text()
-        if needs.needs_current_workers(all_are_current=workers.are_all_current):
-            workers.require_current()
+        if _sends_single_rows(source.read_options, plan):
+            context.traits.types.warn_of_rows_as_text()
         sender = SplitSender(context, run.options, source, plan, workers, publisher, file_server)
         is_first_run = not plan.rows
         if plan.splits:
@@ -221,6 +214,15 @@ class _ProgressLog:
         self._reported_at = now
         self._reported_rows = rows
         log.info("%s rows, %d%% of the input", f"{rows:,}", 100 * self._plan.share_done)
+
+
+def _sends_single_rows(options: ReadOptions, plan: Plan) -> bool:
+    """Whether the rest of the input has rows that are messages of their own, as far as the files' names show."""
+    if options.chunk:
+        return False
+    names = {file_range.file.lower() for split in plan.splits.values() for file_range in split.ranges}
+    formats = {options.format or format_of(split_compression(name)[0]) for name in names}
+    return any(FORMATS[format].has_rows for format in formats if format)
 
 
 def _raise_failed_key_later(context: SenderContext) -> None:

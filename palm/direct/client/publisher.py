@@ -110,8 +110,6 @@ def _target_for(opened: _OpenSink) -> Target:
         spreadsheet=spreadsheet,
         schema=opened.schema,
         partition_by=FilesInternals(opened.files).write_options.partition_by,
-        accepts_tables=True,
-        accepts_provisional=True,
         earlier_floats=opened.sink.earlier_floats(),
     )
 

@@ -31,7 +31,7 @@ from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
 from palm.direct.client.surveys import Surveys
 from palm.direct.client.workers import Workers
-from palm.direct.messages import Answer, Problem, SplitRequest, encode_options, encode_request
+from palm.direct.messages import Answer, Problem, SplitRequest, encode_options
 from palm.direct.splits import InputSplit
 from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
 from palm.messaging.core import ClientCore
@@ -40,9 +40,6 @@ from palm.named_jobs.isolation import describe_rejected_result
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
-
-RESEND_PAUSE_S = 0.25
-"""The pause before a split that an outdated worker has rejected is sent again."""
 
 _ERRORS: dict[str, type[PalmError]] = {"Forbidden": Forbidden, "Refused": BadRequest}
 """The exception for each `Problem.error_class` that is not a `ConnectorError`."""
@@ -122,7 +119,7 @@ class SplitSender:
         with self._threads.changed:
             self._is_stopping = True
             sequences = list(self._in_flight)
-        if not sequences or not self._workers.are_all_current:  # release 0.7.0 fails on such a request
+        if not sequences:
             return False
         if self._segment is not None:
             self._segment.request_stop(sequences)
@@ -148,7 +145,7 @@ class SplitSender:
             self._update_patience()
             if key in self._downloaded_by:
                 self._split_options.preferred[sequence] = self._downloaded_by.pop(key)
-        payload = encode_request(request, needs_current_worker=self._workers.must_be_current)
+        payload = msgspec.msgpack.encode(request)
         return Inputs([sequence], [f"{self._client.prefix}split.{key.hex()}"], [payload])
 
     def _next_key(self) -> bytes | None:
@@ -193,15 +190,13 @@ class SplitSender:
             slices=self._plan.slices_of(split.partitions),
             conclusions=self._surveys.conclusions_for(split),
             survey=survey,
-            allows_new_chunks=self._workers.must_be_current,
             known_directories=self._plan.inputs.known_directories,
         )
 
     @property
     def _has_caches(self) -> bool:
         """Whether the workers keep what they have downloaded. Each then cuts off one piece, and runs that itself."""
-        is_remote = self._plan.inputs.is_in_bucket or self._file_server is not None
-        return is_remote and self._workers.are_all_current
+        return self._plan.inputs.is_in_bucket or self._file_server is not None
 
     def _update_patience(self) -> None:
         """Tell monitoring when the job counts as stalled. Some splits rightly take any length of time."""
@@ -304,10 +299,6 @@ class SplitSender:
     def _avoid_or_stop(self, key: bytes, peer: Peer, problem: Problem) -> None:
         """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
         self._workers.refresh()
-        if self._workers.is_outdated(peer):  # the load balancer had no other instance to choose
-            self._workers.check_any_allowed()
-            time.sleep(RESEND_PAUSE_S)
-            return
         with self._threads.changed:
             problems = self._problems.setdefault(key, Counter())
             problems[peer] += 1

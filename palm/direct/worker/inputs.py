@@ -140,8 +140,7 @@ class SplitInput:
         self._location.expect(content_key(self._access, request, file_range), info, self._expected_stop(file_range))
         key = self._key_for(file_range)
         decisions = self._worker.decisions.get(key) or FileDecisions()
-        if request.conclusions is not None:
-            request.conclusions.add_to(decisions)
+        request.conclusions.add_to(decisions)
         with ExitStack() as stack:
             source = RangeReader(self._location, file_range, info.size or 0, request, self._types, stack, decisions)
             if isinstance(source.reader, CsvRows):
@@ -157,9 +156,8 @@ class SplitInput:
         return file_range.start.offset + file_range.size_bytes * min(request.max_pieces, pieces) // pieces
 
     def _shares_surveys(self, file_range: FileRange) -> bool:
-        """Whether other workers may have pieces of this file, and the client has one of them survey it."""
-        request = self._request
-        return request.conclusions is not None and len(request.split.ranges) == 1 and not file_range.is_whole_file
+        """Whether other workers may have pieces of this file, so that the client has one of them survey it."""
+        return len(self._request.split.ranges) == 1 and not file_range.is_whole_file
 
     def _keep_decisions(self, key: Hashable, decisions: FileDecisions) -> None:
         self._worker.remember(key, decisions)

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from palm.core.effect import Invoke
 from palm.core.message import Status
+from palm.core.release import old_peer_refusal
 from palm.core.text.names import SHIPPED
-from palm.direct.messages import Answer, SplitRequest, decode_request
+from palm.direct.messages import Answer, SplitRequest, decode_request, is_from_old_client
 from palm.direct.worker.attempt import Attempt
 from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.file_channel import FileChannel
@@ -72,8 +73,10 @@ class SplitQueue:
         try:
             [payload] = batch.payloads
             assert isinstance(payload, bytes), "no earlier stage has failed"
+            if is_from_old_client(payload):
+                raise Refused(old_peer_refusal("the client"))
             answer = run(message, decode_request(payload), step)
-        except Exception as error:  # the request is malformed
+        except Exception as error:  # the request is malformed or refused
             answer = Answer(problem=problem_of(error, step, has_reconnected=False))
         if isinstance(answer, Status):
             return answer

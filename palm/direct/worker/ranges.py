@@ -196,7 +196,8 @@ class RangeReader:
     def stored_mark(self, mark: Any) -> Any:
         """Return the `Position.mark` for one of the reader's offsets."""
         if mark is None and self.format == "parquet" and has_gzip_suffix(self.range.file):
-            mark = 0  # a worker of 0.14.0 takes the file for one message, and without a mark would skip the range
+            # To a function that takes bytes, the file is one message. Its worker must fail, and not skip the range.
+            mark = 0
         return chunk_marks.wrapped(mark) if self.has_new_chunks else mark
 
     def _choose_chunks(self) -> bool:
@@ -204,7 +205,7 @@ class RangeReader:
         has_default_size = self.chunk_rows is not None and not self.options.chunk
         has_parquet_chunks = self.chunk_rows is not None and self.format == "parquet"
         if self.range.is_whole_file:
-            return has_default_size or has_parquet_chunks and self._request.allows_new_chunks
+            return has_default_size or has_parquet_chunks
         is_new = chunk_marks.has_new_chunks(self.range)
         if not self.options.chunk and is_new != has_default_size:
             raise Refused(

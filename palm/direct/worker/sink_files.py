@@ -28,7 +28,7 @@ from palm.direct.worker.attempt_files import AttemptFiles, NewFile
 from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.partition_buffer import PartitionBuffer
 from palm.direct.worker.ranges import Rows
-from palm.errors import BadRequest, ResultRejected
+from palm.errors import BadRequest
 from palm.named_jobs.connector import Output
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
@@ -176,8 +176,6 @@ class SinkFiles:
     def _add_as_tables(self, output: Output) -> None:
         from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
 
-        if not self.target.accepts_tables and has_tables(output.payloads):
-            raise ResultRejected("a Parquet file can hold a table or an array only with a client after 0.7.0")
         fitted = fit_results(
             output,
             self._schema,
@@ -185,7 +183,6 @@ class SinkFiles:
             self._partitioner,
             earlier_floats=self._earlier_floats,
             are_own=self._types.returns_tables(),
-            allows_provisional=self.target.accepts_provisional,
         )
         if fitted is not None:
             self._add_tables(*fitted)

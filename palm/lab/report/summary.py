@@ -55,8 +55,8 @@ def summarize(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[S
     ]
     if result.repeated:
         middle.append(Sentence(history.end_ns, f"{describe_repeats(result.repeated)}."))
-    for warning in filter(None, (result.total_failure, result.private_variables)):
-        middle.append(Sentence(history.end_ns, f"Warning: {warning}.", "bad"))
+    if result.total_failure:
+        middle.append(Sentence(history.end_ns, f"Warning: {result.total_failure}.", "bad"))
     middle += [Sentence(history.end_ns, f"Note: {note}.") for note in result.notes]
     return [_describe_setup(scenario), *sorted(middle, key=lambda line: line.at), *_verdicts(result)]
 

@@ -42,12 +42,10 @@ file.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS letter (
     id INTEGER PRIMARY KEY AUTOINCREMENT, at REAL NOT NULL, namespace TEXT NOT NULL, client TEXT NOT NULL,
-    job INTEGER NOT NULL, sequence INTEGER NOT NULL, route TEXT NOT NULL, evidence TEXT NOT NULL, payload BLOB NOT NULL
+    job INTEGER NOT NULL, sequence INTEGER NOT NULL, route TEXT NOT NULL, evidence TEXT NOT NULL, payload BLOB NOT NULL,
+    headers TEXT
 )
 """
-
-HAS_HEADERS = "SELECT 1 FROM pragma_table_info('{table}') WHERE name = 'headers'"
-"""The column `headers` is added for the first letter that has headers. Releases up to 0.3.0 ignore the column."""
 
 COLUMNS = ("at", "namespace", "client", "job", "sequence", "route", "evidence", "payload", "headers")
 
@@ -175,9 +173,8 @@ class DeadLetterStore:
             with closing(self._open()) as connection, connection:
                 connection.execute("BEGIN IMMEDIATE")
                 connection.execute(SCHEMA)
-                if needs_headers(rows) and not _has_headers(connection):
-                    connection.execute("ALTER TABLE letter ADD COLUMN headers TEXT")
-                connection.executemany(*insert_statement("letter", rows))
+                _upgrade(connection, read_only=False)
+                connection.executemany(insert_statement("letter"), rows)
                 self._evict_oldest(connection)
         except (OSError, sqlite3.Error) as error:
             log = logging.getLogger("palm.client")
@@ -243,10 +240,10 @@ class DeadLetterStore:
         if self._is_empty:
             return []
         with self._connection() as connection:
-            headers = "headers" if _has_headers(connection) else "NULL"
+            _upgrade(connection, read_only=True)
             rows = connection.execute(
                 f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
-                f"{headers} FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
+                "headers FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
                 (self._namespace, letter_id),
             ).fetchall()
         return list(map(stored_letter, rows))
@@ -277,25 +274,28 @@ class DeadLetterStore:
             ) from error
 
 
-def needs_headers(rows: Sequence[LetterRow]) -> bool:
-    return any(row[-1] != "{}" for row in rows)
+def _upgrade(connection: sqlite3.Connection, *, read_only: bool) -> None:
+    """Give the table `letter` the column `headers`, which older files lack.
+
+    A reader gets it from a temporary view, because the file may be read-only. A writer must be in a transaction.
+    """
+    if connection.execute("SELECT 1 FROM pragma_table_info('letter') WHERE name = 'headers'").fetchall():
+        return
+    if read_only:
+        connection.execute("PRAGMA temp_store = MEMORY")
+        connection.execute("CREATE TEMP VIEW letter AS SELECT *, NULL AS headers FROM main.letter")
+    else:
+        connection.execute("ALTER TABLE letter ADD COLUMN headers TEXT")
 
 
-def insert_statement(table: str, rows: Sequence[LetterRow]) -> tuple[str, list[Sequence[Any]]]:
-    """Return the SQL that inserts the rows, and its parameters. The column `headers` is used only if it is needed."""
-    columns = COLUMNS if needs_headers(rows) else COLUMNS[:-1]
-    sql = f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
-    return sql, [row[: len(columns)] for row in rows]
+def insert_statement(table: str, columns: Sequence[str] = COLUMNS) -> str:
+    return f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
 
 
 def stored_letter(row: Sequence[Any]) -> StoredDeadLetter:
     id, at, namespace, client, job, sequence, route, evidence, payload, size, headers = row
     letter = DeadLetter(sequence, bytes(payload or b""), json.loads(route), evidence)
     return StoredDeadLetter(id, at, namespace, client, job, letter, size, json.loads(headers or "{}"))
-
-
-def _has_headers(connection: sqlite3.Connection) -> bool:
-    return bool(connection.execute(HAS_HEADERS.format(table="letter")).fetchall())
 
 
 def route_as_json(route: object) -> object:

@@ -9,13 +9,12 @@ from typing import Sequence
 
 from palm.errors import BadRequest, PalmError
 from palm.messaging.dead_letters.file_store import (
-    HAS_HEADERS,
+    COLUMNS,
     MAX_LETTERS,
     DeadLetterStore,
     LetterRow,
     StoredDeadLetter,
     insert_statement,
-    needs_headers,
     stored_letter,
 )
 from palm.ports.journal import Journal, Transaction, confirmed_reads, timed_transaction
@@ -29,9 +28,10 @@ WRITE_TIMEOUT_S = 10.0
 """How long a save waits for a silent journal before it uses the local file. The process cannot exit until then."""
 
 _HAS_HEADERS = {
-    "sqlite": HAS_HEADERS.format(table="palm_dead_letters"),
+    "sqlite": "SELECT 1 FROM pragma_table_info('palm_dead_letters') WHERE name = 'headers'",
     "postgresql": "SELECT 1 FROM pg_attribute WHERE attrelid = 'palm_dead_letters'::regclass AND attname = 'headers'",
 }
+"""The column `headers` is added for the first letter that has headers, because a role may lack the right to add it."""
 
 
 class JournalDeadLetterStore(DeadLetterStore):
@@ -63,11 +63,14 @@ class JournalDeadLetterStore(DeadLetterStore):
     def _write(self, rows: Sequence[LetterRow]) -> None:
         try:
             with closing(self._journal) as journal, timed_transaction(journal, WRITE_TIMEOUT_S) as tx:
-                if needs_headers(rows) and not self._has_headers(tx):
+                needs_headers = any(row[-1] != "{}" for row in rows)
+                if needs_headers and not self._has_headers(tx):
                     if_missing = "IF NOT EXISTS" if journal.dialect == "postgresql" else ""  # writers can overlap there
                     tx.execute(f"ALTER TABLE palm_dead_letters ADD COLUMN {if_missing} headers TEXT")
                 storable = [(*row[:6], row[6].replace("\0", "\\0"), *row[7:]) for row in rows]
-                tx.executemany(*insert_statement("palm_dead_letters", storable))
+                columns = COLUMNS if needs_headers else COLUMNS[:-1]
+                sql = insert_statement("palm_dead_letters", columns)
+                tx.executemany(sql, [row[: len(columns)] for row in storable])
                 tx.execute(
                     "DELETE FROM palm_dead_letters WHERE id IN (SELECT id FROM (SELECT id, COUNT(*) OVER newer AS "
                     "letters, SUM(LENGTH(payload)) OVER newer AS size FROM palm_dead_letters WHERE namespace = ? "

@@ -2,5 +2,5 @@
 
 from palm.named_jobs.merge.connector import Merge as Merge
 
-# Pickles name the module from which earlier releases import the class too.
+# Stored pickles name this module, so that the class can move within the package.
 Merge.__module__ = "palm.named_jobs.merge"

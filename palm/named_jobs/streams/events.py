@@ -32,8 +32,8 @@ LATER_WINDOWS = "_later_windows"
 
 ALL_WINDOWS = 1_000_000
 POSTPONED_COUNTED = LateEvent(f"the event is waiting (it counts only in {ALL_WINDOWS} later windows; none is left)")
-"""Like `POSTPONED`, for an event that is already in its windows, and has yet to advance the watermark. It reads like a
-late event that misses no window, so that earlier releases do not count it again either.
+"""Like `POSTPONED`, for an event that is already in its windows, and has yet to advance the watermark. It is stored as
+a late event that misses no window, so that it is not counted again.
 """
 vars(POSTPONED_COUNTED)[LATER_WINDOWS] = ALL_WINDOWS
 

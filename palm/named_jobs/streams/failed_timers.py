@@ -140,7 +140,7 @@ class FailedTimers:
 def with_timer(key: KeyState, due_us: int) -> KeyState:
     """Return a key whose timer is due at `due_us`, unless it has no state or already has a timer.
 
-    A failed timer leaves its key without one, but release 0.7.0 may have applied events to the key since.
+    A failed timer leaves its key without one, but if the failure has no record, events may have set another since.
     """
     if key.state is None or key.due_us != NO_TIMER:
         return key

@@ -138,7 +138,7 @@ class PageRunner:
         """Make the failed timers of these keys due again: at the watermark, unless events are held behind them."""
         self._job.flush()
         before = self._agenda.load_states(set(keys))
-        failed = self._failed_timers.load(before)  # release 0.7.0 has no such record for its failures
+        failed = self._failed_timers.load(before)  # a stored failure may lack this record, so its due time is unknown
         for timer in failed.values():
             if not timer.held_count:
                 timer.due_us = watermark_us

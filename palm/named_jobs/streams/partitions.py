@@ -16,7 +16,9 @@ from itertools import chain, count, cycle
 from typing import Any, Callable, Literal, Sequence
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.errors import MessageFailed, PalmError, PayloadTooLarge
+from palm.core.release import old_peer_refusal
+from palm.core.route import Stage
+from palm.errors import BadRequest, MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, pick, put
 from palm.named_jobs.streams.tables import StateKey
@@ -64,8 +66,10 @@ class _Batch:
     """If all ids are numbered, the prefix from which the server can derive them."""
     has_one_record: bool = False
     request_budget_ns: int | None = None
-    has_met_old_server: bool = False
-    """Whether a server needs the ids listed, as those of release 0.4.0 do. See `StreamRequest.id_prefix`."""
+
+
+def old_server_error(stage: Stage) -> BadRequest:
+    return BadRequest(old_peer_refusal(f"an instance of {stage.server}"))
 
 
 class PartitionedSender:
@@ -75,10 +79,10 @@ class PartitionedSender:
     request has only one event. If the server fails for an event, the methods set the event's error.
     """
 
-    def __init__(self, send: Send, *, sends_singly: bool) -> None:
+    def __init__(self, stage: Stage, send: Send, *, sends_singly: bool) -> None:
+        self._stage = stage
         self._send = send
         self._sends_singly = sends_singly
-        self._has_met_old_server = False
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
 
@@ -122,11 +126,11 @@ class PartitionedSender:
         operation = batch.operation
         events = batch.events
         max_events = 1 if self._sends_singly else MAX_REQUEST_EVENTS
-        partitions = [_Partition(batch, indexes, max_events) for indexes in groups if indexes]
+        partitions = [_Partition(self._stage, batch, indexes, max_events) for indexes in groups if indexes]
         work_s = 0.0
         if not partitions:
             return []
-        if not self._has_met_old_server and isinstance(id := events.ids[0], Numbered) and is_uniform(events.ids):
+        if isinstance(id := events.ids[0], Numbered) and is_uniform(events.ids):
             batch.id_prefix = id.prefix
         batch.has_one_record = is_uniform(events.records)
         batch.request_budget_ns = int(max(ROUND_S / len(partitions), MIN_REQUEST_S) * 1e9)
@@ -147,23 +151,22 @@ class PartitionedSender:
             for partition, ending in zip(sending, endings, strict=True):
                 partition.on_ending(ending)
                 work_s += share_s if partition.took_ns is None else partition.took_ns / 1e9
-        self._has_met_old_server |= batch.has_met_old_server
         self._partition_counts[operation] = max(MIN_PARTITIONS, min(MAX_PARTITIONS, int(work_s / WORK_PER_PARTITION_S)))
         return [index for partition in partitions for index in partition.remaining]
 
 
 class _Partition:
-    def __init__(self, batch: _Batch, indexes: Indexes, max_events: int) -> None:
+    def __init__(self, stage: Stage, batch: _Batch, indexes: Indexes, max_events: int) -> None:
         self.sent: Indexes = ()
         """The events of the request in flight."""
         self.payload = b""
         self.took_ns: int | None = None
         """The time that the server has reported for its latest reply."""
+        self._stage = stage
         self._batch = batch
         self._indexes = indexes
         self._max_events = max_events
         self._next = 0
-        self._has_sent_ids = False
         self._failed_try: FailedTry | None = None
         self._isolate_until = 0
         """The index below which events are sent one at a time. When a request with several events fails as a whole,
@@ -219,19 +222,17 @@ class _Partition:
             max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
         records = events.records[:1] if batch.has_one_record else pick(events.records, sent)
         sequences: Sequence[Any] = pick(events.sequences, sent)
-        self._has_sent_ids = batch.id_prefix is None or batch.has_met_old_server
+        lists_ids = batch.id_prefix is None
         return StreamRequest(
             batch.operation,
-            events.ids_at(sent) if self._has_sent_ids else [],
+            events.ids_at(sent) if lists_ids else [],
             payloads,
             slot_counts,
             slots,
             states,
             records[:1] if records.count(records[0]) == len(records) else records,
-            [sequence or 0 for sequence in sequences] if self._has_sent_ids else sequences,
-            accepts_bare_results=True,
+            [sequence or 0 for sequence in sequences] if lists_ids else sequences,
             failed_try=self._failed_try,
-            accepts_pieces=True,
             id_prefix=batch.id_prefix or "",
             budget_ns=batch.request_budget_ns,
         )
@@ -252,11 +253,10 @@ class _Partition:
 
     def _on_reply(self, reply: Reply) -> None:
         batch = self._batch
+        if reply.is_from_old_server:  # another instance may have described the stage
+            raise old_server_error(self._stage)
         if not (reply.answered or reply.next_raises):
-            if self._has_sent_ids:
-                raise ValueError("the server's reply covers none of the events in the request")
-            batch.has_met_old_server = True
-            return
+            raise ValueError("the server's reply covers none of the events in the request")
         if batch.operation == "apply":
             batch.states.update(zip(self._state_keys, reply.states, strict=True))
             put(batch.results, self.sent, reply.results)

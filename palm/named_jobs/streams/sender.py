@@ -33,6 +33,7 @@ from palm.named_jobs.streams.concurrency import Concurrency
 from palm.named_jobs.streams.earlier_stages import EarlierStages
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
 from palm.named_jobs.streams.late_events import LateEventLog
+from palm.named_jobs.streams.partitions import old_server_error
 from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WatermarkedStage, WindowedStage
 from palm.named_jobs.streams.tables import write_of
@@ -524,9 +525,12 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind], descriptions: dict[int
 
 
 def _fetch_description(job: SenderContext, index: int) -> Description:
-    request = encode_request(StreamRequest("describe", accepts_timers=True))
+    request = encode_request(StreamRequest("describe"))
     [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.prefix}describe"], [request]))
     if isinstance(ending, PalmError):
         raise ending
     assert isinstance(ending, bytes), "a stateful function gives one result"
-    return decode_description(ending)
+    description = decode_description(ending)
+    if description.is_from_old_server:
+        raise old_server_error(job.route[index])
+    return description

@@ -1,12 +1,11 @@
 """Stores the events that have left their batch before the end of the route, and resumes each at its stage.
 
 An event is set aside if it fails, until an operator retries its message, or if it is postponed, until the next batch.
-Both are rows of `palm_stream_failures`, from which every release resumes a message that has been in a batch before.
+Both are rows of `palm_stream_failures`, from which a message resumes if it has been in a batch before.
 """
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from functools import cache, partial
 from itertools import groupby
@@ -18,9 +17,10 @@ from palm.named_jobs.ranks import OLDEST, Name, load_ranks, save_ranks
 from palm.named_jobs.records import escape_for_storage, pack_error, unpack_error
 from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_messages
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.streams.events import LATER_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, where
+from palm.named_jobs.streams.events import POSTPONED, POSTPONED_COUNTED, Events, where
 from palm.named_jobs.streams.stages import Changes
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
+from palm.named_jobs.upgrade import later_windows_of
 from palm.ports.journal import Transaction
 from palm.wire.source_record import decode_record
 
@@ -33,7 +33,7 @@ _COUNTED_WINDOWS = "_counted_windows"
 IS_TIMER, RECORD = "_is_timer", "_record"
 """The attributes with which the error of a timed stage marks a timer, and keeps an event's record in hexadecimal."""
 
-_RESULT_NOT_KEPT = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
+_RESULT_NOT_KEPT = "the message's result is unknown: a sink rejected it, and it was not stored for a retry"
 
 
 class SetAside(NamedTuple):
@@ -210,10 +210,6 @@ def _load_rows(job: int, sequences: Sequence[int], tx: Queries) -> list[_StoredE
 
 def _windows_counted_in(error: PalmError) -> int | None:
     """Return the value of `Events.counted` with which an event resumes. The journal has it only in the error."""
-    if not isinstance(error, LateEvent):
-        return vars(error).get(_COUNTED_WINDOWS)
-    if LATER_WINDOWS in vars(error):
-        return int(vars(error)[LATER_WINDOWS])
-    # Releases up to 0.7.0 store and read the number only in the error's text.
-    match = re.search(r"\(it counts only in (\d+) later windows; [^(]*$", str(error))
-    return int(match[1]) if match else 0
+    if isinstance(error, LateEvent):
+        return later_windows_of(error)
+    return vars(error).get(_COUNTED_WINDOWS)

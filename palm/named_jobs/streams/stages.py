@@ -84,7 +84,8 @@ is stored for it.
 NO_CORRECTION = "its result cannot be corrected, because a later window would count the other events twice"
 
 _INSERT_STAGE = (
-    "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
+    "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
+    "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
 )
 
 
@@ -184,7 +185,8 @@ class KeyedStage:
 
     def process(self, events: Events, changes: Changes) -> Events:
         results = self._server.apply(events, self._server.ready_events(events, changes), None, changes)
-        changes.writes.append(write_of(_INSERT_STAGE, self._job.id, self.index, NO_WINDOW, NO_WATERMARK))
+        no_watermarks = NO_WATERMARK, pack([]), NO_WATERMARK
+        changes.writes.append(write_of(_INSERT_STAGE, self._job.id, self.index, NO_WINDOW, *no_watermarks))
         restore_digits(self._job, self.index, events, results)
         return next_events(events, results)
 
@@ -362,10 +364,9 @@ class WatermarkedStage(ABC):
         query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
         for watermark, partitions, reopened_until in tx.execute(query, self._key):
             self._watermarks.combined = watermark
-            if partitions is not None:  # release 0.3.0 stored only the first column
-                pairs = msgspec.msgpack.decode(partitions, type=list[tuple[int | str | tuple[Any, ...] | None, int]])
-                self._watermarks.by_partition = dict(pairs)
-                self._reopened_until = reopened_until
+            pairs = msgspec.msgpack.decode(partitions, type=list[tuple[int | str | tuple[Any, ...] | None, int]])
+            self._watermarks.by_partition = dict(pairs)
+            self._reopened_until = reopened_until
         self._explanation = self._explanations.get(tx, (self.index, b""))
 
     def _build_watermark_write(self) -> Write:
@@ -605,7 +606,8 @@ class _StatefulServer:
         self._is_windowed = description.window is not None
         self._has_json_windows = self._is_windowed and description.value_encoding == "json"
         # Like a timeout, a deadline applies to a request, and its expiry would make the other events run again.
-        self._sender = PartitionedSender(self._send, sends_singly=description.applies_singly or job.has_deadline)
+        sends_singly = description.applies_singly or job.has_deadline
+        self._sender = PartitionedSender(job.route[index], self._send, sends_singly=sends_singly)
         self._states: States = {}
         """The states of the previous batch, whose commit may still be in progress."""
 
@@ -701,7 +703,7 @@ class _StatefulServer:
 def _is_refusal(ending: Ending) -> bool:
     """Whether a `KeyedServer` has refused a timed request.
 
-    Released servers report this as a plain BAD_REQUEST, so only the text tells it from other errors.
+    Servers report this as a plain BAD_REQUEST, so only the text tells it from other errors.
     """
     return isinstance(ending, PalmError) and NEEDS_NAMED_JOB in str(ending)
 

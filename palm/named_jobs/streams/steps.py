@@ -214,7 +214,6 @@ class _Partition:
             records=records,
             sequences=[entry.sequence or 0 for entry in sent],
             failed_try=self._failed_try,
-            accepts_pieces=True,
             budget_ns=budget_ns,
             advance=advance,
         )

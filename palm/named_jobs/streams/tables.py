@@ -21,7 +21,7 @@ StateKey = RecordKey
 BEFORE_ALL: StateKey = (-(2**63), b"")
 
 TIMERS = "timers"
-"""The shape of a timed stage in `palm_stream_stages`. Releases up to 0.6.0 refuse to continue a job that has it."""
+"""The shape of a timed stage in `palm_stream_stages`."""
 TIMED_STATE = 1
 """The `window_end` of a timed stage's states. Those that it has stored as a keyed stage have 0."""
 
@@ -94,9 +94,3 @@ class StateTable(JobRecords):
         """Count the values that are not empty, in the windows that end before this time."""
         [(count,)] = tx.execute(*self._select("count(*)", "AND window_end < ? AND length(value) > 0", before))
         return int(count)
-
-    def sample_filled(self, tx: Queries, *, before: int, limit: int) -> tuple[int, int]:
-        """Like `count_filled`, for up to `limit` rows. Returns the number of rows, and of those that are not empty."""
-        sizes, parameters = self._select("length(value) AS size", "AND window_end < ? LIMIT ?", before, limit)
-        [(rows, filled)] = tx.execute(f"SELECT count(*), count(nullif(size, 0)) FROM ({sizes}) AS sizes", parameters)
-        return rows, filled

@@ -88,7 +88,7 @@ class ZmqChannel:
         self._readers.add_reader(self._fd, self._on_readable)
         self.check_events_later()
 
-    def try_send(self, frame: Frame, backlog: SendBacklog, fragmenter: Fragmenter | None = None) -> bool:
+    def try_send(self, frame: Frame, backlog: SendBacklog, fragmenter: Fragmenter) -> bool:
         """Send `frame` without blocking. The `fragmenter` argument splits a large payload into parts. The frame's size
         is added to `backlog`, which estimates the number of queued bytes.
 
@@ -104,7 +104,7 @@ class ZmqChannel:
                 # From here on, zmq.Again means that the connection broke in mid-message and ZeroMQ discarded the first
                 # part.
                 payload = frame[1]
-                if fragmenter is None or len(payload) <= PART_BYTES:
+                if len(payload) <= PART_BYTES:
                     tracker = self._send_last(payload, is_tracked)
                 else:
                     tracker = self._send_in_parts(payload, fragmenter, is_tracked)

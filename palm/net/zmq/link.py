@@ -28,7 +28,7 @@ from palm.net.zmq.port_probe import is_refused
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import DIALED_PORTS, Address, Frame, Peer, Sink, TransportCounters
-from palm.wire.fragments import Fragmenter, can_reassemble
+from palm.wire.fragments import Fragmenter
 
 LOOKUP_BACKOFF: Final = Backoff(first_ns=100_000_000, max_ns=5_000_000_000)
 """The pause before a host name is looked up again. It matches ZeroMQ's pause between connection attempts."""
@@ -78,7 +78,7 @@ class ZmqLink:
         """The queued frames, oldest first. Each frame is stored with its deadline on the event loop's clock."""
         self._queued_bytes = 0
         self._backlog = SendBacklog(settings.high_water_bytes)
-        self._fragmenter = Fragmenter() if can_reassemble(peer) else None
+        self._fragmenter = Fragmenter()
         self._settings = settings
         self._counters = counters
         self._on_undeliverable = on_undeliverable

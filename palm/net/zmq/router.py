@@ -24,7 +24,7 @@ from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Address, Frame, MayJoin, Peer, Sink, TransportCounters
-from palm.wire.fragments import Fragmenter, can_reassemble
+from palm.wire.fragments import Fragmenter
 
 _ID_PART: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 MAX_ROUTES: Final = 4096
@@ -54,9 +54,9 @@ class RouterSocket:
         self._key = "" if keys is None else keys.key
         self._routes: dict[Peer, bytes] = {}
         self._sweep_at = MAX_ROUTES
-        self._send_state: dict[Peer, tuple[SendBacklog, Fragmenter | None]] = {}
+        self._send_state: dict[Peer, tuple[SendBacklog, Fragmenter]] = {}
         """Maps each peer to an estimate of the bytes queued for the peer, and to the `Fragmenter` that splits large
-        payloads sent to the peer. The fragmenter is None for peers that accept only whole payloads.
+        payloads sent to the peer.
         """
         self._socket = context.socket(zmq.ROUTER)
         set_common(self._socket, settings, is_encrypted=keys is not None)
@@ -114,10 +114,7 @@ class RouterSocket:
         if state is None:
             if len(self._send_state) >= MAX_ROUTES:
                 self._send_state.clear()
-            state = self._send_state[peer] = (
-                SendBacklog(self._settings.high_water_bytes),
-                Fragmenter() if can_reassemble(peer) else None,
-            )
+            state = self._send_state[peer] = SendBacklog(self._settings.high_water_bytes), Fragmenter()
         # Once ZeroMQ has accepted the routing ID, it accepts the rest of the message. If the connection breaks in
         # between, the frame is lost.
         taken = self.channel.try_send(frame, *state)

@@ -32,7 +32,6 @@ from palm.process.preload.telemetry import reset_exporters
 from palm.process.program import Program, ignoring_user_folder
 from palm.process.stopping import stop_signals
 from palm.process.terminal import say
-from palm.runtime.release import own_release
 
 NUMBER = struct.Struct("!q")
 """A request is the template's restart id, sent with the new worker's socket. The answer comes on that socket, and is
@@ -54,7 +53,6 @@ def run_template(channel: Channel, options: ServerOptions, processes: int) -> Se
     with ignoring_user_folder():
         for module in _WORKER_MODULES:
             import_module(module)
-        own_release()  # cached now, because PALM may be upgraded on disk before a later fork
     _check_program(program, channel.fd)
     if count_unnamed_threads():
         end_openmp_threads()

@@ -11,9 +11,7 @@ from palm.runtime.client.counter_merger import CounterMerger, Reading
 from palm.runtime.client.survey import InstanceStatus
 
 Function = tuple[str, str]
-"""A (server name, function name) pair. The function name is "" for an instance of release 0.1.0, which counts all its
-functions together.
-"""
+"""A (server name, function name) pair."""
 
 RATE_WINDOW_S = 10.0
 """Rates are averaged over this time, because the rate between two consecutive polls fluctuates too much."""
@@ -92,10 +90,9 @@ class Activity:
         for status in statuses:
             counts = {
                 (status.instance.server, function_counts.name): function_counts
-                for function_counts in _function_counts(status)
+                for function_counts in (status.pong and status.functions) or ()
             }
             in_flight.update({key: function_counts.in_flight for key, function_counts in counts.items()})
-            # Queue time is merged as a counter of its own, because it can fall on instances of release 0.2.0.
             counters = {
                 key: (
                     function_counts.ended,
@@ -129,13 +126,6 @@ class Activity:
         self._history.append((now_s, self.by_function))
         while len(self._history) > 1 and now_s - self._history[1][0] > RATE_WINDOW_S:
             self._history.popleft()
-
-
-def _function_counts(status: InstanceStatus) -> tuple[FunctionCounts, ...]:
-    functions, pong = status.functions, status.pong
-    if functions is None or pong is None:
-        return ()
-    return functions or (FunctionCounts("", pong.handled, pong.failed, pong.in_flight),)
 
 
 def _rate(server: str, current: FunctionCounts, previous: FunctionCounts, elapsed_s: float) -> FunctionRate:

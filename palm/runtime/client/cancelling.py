@@ -42,7 +42,7 @@ async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
             if host.now() >= until:
                 raise WaitTimeout(
                     f"client {job.name} on {job.host} has not confirmed that it cancelled job {job.id}. It may be "
-                    "frozen, or run PALM 0.2.0 or older, whose jobs cannot be cancelled from outside"
+                    "frozen"
                 )
             relay, lease = observation.clients[job.client].relay, engine.registration.lease
             if relay is not None:

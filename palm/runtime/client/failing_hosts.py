@@ -17,7 +17,7 @@ MIN_RUNS = 10
 """How many runs must have failed on the host, and how many must have succeeded on the others."""
 
 _UNKNOWN_KIND = ""
-"""Stands for the errors of releases up to 0.15.0, and for those beyond an instance's limit of kinds."""
+"""Stands for the errors of an unreported kind, such as those beyond an instance's limit of kinds."""
 
 
 class FailingHost(NamedTuple):

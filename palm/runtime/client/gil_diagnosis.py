@@ -54,8 +54,7 @@ class GilDiagnosis:
         """
         if not self._blocked or not isinstance(payload, DeadLetterPayload):
             return payload
-        # The failure may come from a leader of an earlier release, and no field on the wire lists the lost instances.
-        # They have to be read from the end of its text.
+        # No field on the wire lists the lost instances, so they have to be read from the end of the text.
         failure = payload.failure if isinstance(payload.failure, Failure) else decode_failure(payload.failure)
         peers = failure.text.rpartition(": ")[2].split(", ")
         if failure.kind != "WorkerLost" or 2 * sum(peer in self._blocked for peer in peers) <= len(peers):

@@ -123,7 +123,7 @@ def _is_outdated(instance: Instance, leave: Leave) -> bool:
 def _check_restartable(instance: Instance) -> None:
     status = instance.restart
     if status is None or status.state == "impossible":
-        reason = status.detail if status else "it runs an older release of PALM, or was not started by `palm run`"
+        reason = status.detail if status else "it was not started by `palm run`"
         raise BadRequest(
             f"{instance.server} {instance.peer} on {instance.host} cannot be restarted: {reason}; start a new instance "
             f"yourself, then run `palm drain {instance.server} --instance {instance.peer}`"

@@ -27,7 +27,8 @@ def decode_instances(records: Iterable[Record]) -> list[Instance]:
 class Directory:
     """Tracks the live instances of the servers that a process talks to.
 
-    The `post` callback is called with an event whenever an instance appears, changes or leaves.
+    The `post` callback is called with an event whenever an instance appears, changes or leaves. `warn` is called
+    with the refusal of each instance that is too old.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class Directory:
         *,
         resync_ns: int = RESYNC_INTERVAL_NS,
         log: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.position = 0
         """The etcd revision at which this process registered. The value is used to give each process a different
@@ -48,6 +50,7 @@ class Directory:
         self._post = post
         self._resync_ns = resync_ns
         self._log = log
+        self._warn = warn
         self._mirrors: dict[str, Mirror] = {}
         self._instances: dict[str, dict[str, Instance]] = {}
         """The live instances, by server and registry key."""
@@ -145,7 +148,9 @@ class Directory:
                 del instances[key]
                 self._post(InstanceDown(server, known.peer))
         elif instance != known:
-            if known is None and value is not None:
+            if known is None and instance.is_too_old:
+                self._warn(instance.refusal)
+            elif known is None and value is not None:
                 separate = self._mirrors[server].records.get(types_key(key))
                 self._record_declared_types(instance, value, None if separate is None else separate.value)
             instances[key] = instance
@@ -160,5 +165,5 @@ class Directory:
         the new code.
         """
         others = self._instances[instance.server].values()
-        if all(other.started_ms <= instance.started_ms for other in others):
+        if all(other.started_ms <= instance.started_ms for other in others if not other.is_too_old):
             self._declared[instance.server] = decode_declared(instance, record, separate)

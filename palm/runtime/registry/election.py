@@ -239,7 +239,7 @@ class Election:
         if not holders:
             return None, term_record, answer.revision
         created, holder_lease = holders[0].create_revision, holders[0].lease
-        # Instances of older releases write no term record and use the revision as their term.
+        # The offset applies only if the leader wrote it, which its lease shows.
         return (
             LeaderRecord(
                 holder_lease, created, created + (term_record.offset if term_record.lease == holder_lease else 0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Callable, Mapping
+from typing import Mapping
 
 from palm.core.effect import PublishRole
 from palm.core.message import Address, Instance, RestartStatus
@@ -12,7 +12,7 @@ from palm.payloads.declared import DeclaredTypes
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.registration import Registration
-from palm.wire.record import MAX_RECORD_BYTES, OLD_RECORD_BYTES, encode_declared, encode_instance, types_key
+from palm.wire.record import MAX_RECORD_BYTES, encode_instance
 
 _GROWTH_BYTES = 450
 """How much a record can grow when the instance takes part in an election, and reports on a restart."""
@@ -38,21 +38,18 @@ class InstanceRecord:
         self._instance = instance
         self._declared = declared
 
-    async def register(self, warn: Callable[[str], None]) -> Revision:
+    async def register(self) -> Revision:
         """Start the registration with this record, and claim the server's name. See `Registration.start`.
 
-        Raises StartFailed if the record is so large that clients would ignore it, and calls `warn` if those of older
-        releases may.
+        Raises StartFailed if the record is so large that clients would ignore it.
         """
-        required = replace(self._instance, capacities=(), release="", takes_shipped=None)
-        size, count = len(encode_instance(required)), len(self._instance.functions)
-        cause = f"the {count} function names of {self._instance.server} make its registry record {size} bytes long"
+        required = replace(self._instance, capacities=(), callers=None)
+        size, count = len(encode_instance(required, self._declared)), len(self._instance.functions)
         if size + _GROWTH_BYTES > MAX_RECORD_BYTES:
-            raise StartFailed(f"{cause}, and the limit is {MAX_RECORD_BYTES}: split the server, or shorten the names")
-        types = encode_declared(self._instance, self._declared)
-        if size + len(types) + _GROWTH_BYTES > OLD_RECORD_BYTES:
-            warn(f"{cause}, so clients of PALM 0.4.0 or earlier may quote strings wrongly or not find the instance")
-            self._registration.companions = {types_key(self._registration.key): types.encode()}
+            raise StartFailed(
+                f"the {count} function names of {self._instance.server} make its registry record {size} bytes long, "
+                f"and the limit is {MAX_RECORD_BYTES}: split the server, or shorten the names"
+            )
         await self._registration.update(self._encode(), claims=(self._cluster, self._instance))
         return await self._registration.start()
 

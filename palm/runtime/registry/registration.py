@@ -77,8 +77,6 @@ class Registration:
         self._claims: tuple[str, Instance] | None = None
         self.key = key
         self.value = value
-        self.companions: dict[str, bytes] = {}
-        """Further keys and their values, which an instance writes together with its claim of the server's name."""
         self.registrations = 0
         """The number of leases obtained so far."""
         self.valid_until = 0
@@ -288,8 +286,7 @@ class Registration:
         if instance.maps:
             kind += b" maps"  # its record has the kind of an ordinary reduction
         key = kind_key(cluster, instance.server)
-        values = {key: kind, **self.companions, self.key: value}
-        puts = [Put(key=name, value=content, lease=lease.id) for name, content in values.items()]
+        puts = [Put(key=key, value=kind, lease=lease.id), Put(key=self.key, value=value, lease=lease.id)]
         reads = [Get(key=key), Get(key=instances_prefix(cluster, instance.server), prefix=True)]
         guard = Compare(key=key, target="value", value=kind)
         while True:

@@ -1,7 +1,7 @@
 """Hides unencrypted instances from the members of a secure cluster, because messages to them could be intercepted.
 
-An instance is unencrypted if it runs an older release of PALM that has no encryption. The instances are hidden by
-filtering the service discovery events before they reach the client's or server's state machine.
+The instances are hidden by filtering the service discovery events before they reach the client's or server's state
+machine.
 """
 
 from __future__ import annotations
@@ -48,5 +48,5 @@ class OpenInstances:
     def _warn_about(self, instance: Instance) -> None:
         self._warn(
             f"{instance.server} {instance.peer} on {instance.host} is ignored: the cluster is secure, and that "
-            "instance does not support encryption (it runs an older release of PALM)"
+            "instance does not use encryption"
         )

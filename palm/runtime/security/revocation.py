@@ -70,8 +70,8 @@ async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
     """Ask every cluster member to rewrite its registry record. Remove the members that have not done so within
     `timeout_ns`, and return their records.
 
-    A legitimate process may fail to respond because it is frozen or runs PALM 0.2.0. Such a process loses its etcd
-    lease, and then registers again as it would after any other lost lease.
+    A legitimate process may fail to respond because it is frozen. Such a process loses its etcd lease, and then
+    registers again as it would after any other lost lease.
     """
     registry, secure = host.registry, await _secure_record(host.registry, cluster)
     request = await registry.transact(

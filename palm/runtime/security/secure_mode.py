@@ -80,7 +80,7 @@ async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
             outcome = "the cluster is still open"
         names = ", ".join(f"{instance.server} {instance.peer} on {instance.host}" for instance in status.open)
         raise BadRequest(
-            f"{outcome}: {len(status.open)} of its instances did not switch, because they run an older release or "
+            f"{outcome}: {len(status.open)} of its instances did not switch, because they are too old or "
             f"cannot reach the registry ({names}); restart them with this release and try again"
         )
     await _write_state(engine, "on")

@@ -21,6 +21,7 @@ import msgspec
 
 from palm.core.kinds import Traits
 from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.core.release import old_peer_refusal
 from palm.core.windows import WindowSpec, microseconds_of
 from palm.errors import BadRequest
 from palm.payloads.codecs import (
@@ -78,7 +79,7 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
     if traits.timers and inspect.iscoroutinefunction(traits.timers.on_due) and not is_async:
         raise BadRequest(f"on_due is async, so the function {name!r} must be async too")
     stage = (_TimedStage if traits.timers else _WindowedStage if traits.window else _KeyedStage)(function, name, traits)
-    # A timeout or a rate limit applies to a request. Clients of release 0.4.0 send several events in spite of that.
+    # A timeout or a rate limit applies to a request. A job that began before it was deployed sends several events.
     stage.description.applies_singly = bool(options.timeout_ns or options.rate)
     stage.description.has_rate = bool(options.rate)
     budget_ns = 0 if options.rate else min(MAX_REQUEST_NS, (options.timeout_ns or MAX_REQUEST_NS * 100) // 100)
@@ -137,9 +138,10 @@ class _Call(AbstractContextManager["_Call"]):
         request = streams.decode_request(payload)
         if request is None or request.operation == "advance" and not description.timers:
             raise RefusedResult("BAD_REQUEST", "BadRequest", NEEDS_NAMED_JOB)
-        is_old_client = request.operation == "describe" and not request.accepts_timers
-        if description.timers and (is_old_client or request.operation == "apply"):
-            text = "is a TimedServer, so start its job again with a client of release 0.7.0 or later"
+        if request.is_from_old_client:
+            raise RefusedResult("BAD_REQUEST", "BadRequest", f"refused a job: {old_peer_refusal('its client')}")
+        if description.timers and request.operation == "apply":
+            text = "has become a TimedServer since this run of its job began, so start the job again"
             raise RefusedResult("BAD_REQUEST", "BadRequest", text)
         work = CURRENT.get()
         assert work is not None, "a served function has a message"
@@ -192,7 +194,7 @@ class _Call(AbstractContextManager["_Call"]):
     def answer(self) -> Answer:
         """Encode the reply. Each event's output fits into a payload, but the output of all of them may need several."""
         encoded, limit = streams.encode(self.reply), self.max_payload_bytes
-        if len(encoded) <= limit or not self.request.accepts_pieces:
+        if len(encoded) <= limit:
             return encoded
         return (encoded[start : start + limit] for start in range(0, len(encoded), limit))
 
@@ -230,7 +232,7 @@ class _KeyedStage:
 
     def _steps(self, call: _Call) -> tuple[Callable[[int], Any], Callable[[int, object], None]]:
         """Return the two steps of an event: one calls the user's function, and one adds its output to the reply."""
-        events, slots, accepts_bare_results = call.request.events, call.request.slots, call.request.accepts_bare_results
+        events, slots = call.request.events, call.request.slots
         states, all_results, max_bytes = call.reply.states, call.reply.results, call.max_payload_bytes
         function, decode_state, decode_event = self._function, self._read_state, self._decode_event
         encode_output = self._encode_output
@@ -244,7 +246,7 @@ class _KeyedStage:
             slot = slots[index]
             call.results_bytes += size - len(states[slot] or b"")
             states[slot] = state
-            all_results.append(results if accepts_bare_results or type(results) is tuple else (results,))
+            all_results.append(results)
 
         return begin, store
 

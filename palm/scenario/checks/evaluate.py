@@ -58,13 +58,12 @@ from palm.scenario.expectations import (
     Registered,
     StaleRoute,
 )
-from palm.scenario.fake_compatibility import analyze_fakes
 from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
 from palm.scenario.server_files import services_reachable
 from palm.scenario.sources import CodeRef
-from palm.scenario.user_code import check_or_program_of
+from palm.scenario.user_code import check_of
 from palm.sim.history import History, Interval, ProgramEnd
 from palm.sim.user_code.user_files import describe_error
 
@@ -86,7 +85,7 @@ _PLAIN_CHECKERS: Mapping[type[Check], Callable[..., CheckResult]] = {
 Load = Callable[[CodeRef], Callable[..., object]]
 
 
-def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_program_of) -> list[CheckResult]:
+def evaluate_checks(scenario: Scenario, history: History, load: Load = check_of) -> list[CheckResult]:
     """Evaluate the checks in a scenario's `expect` block against the events of a run, and return their results.
 
     A check that no message was lost always runs, even if the scenario does not ask for it. `load` returns the
@@ -100,14 +99,9 @@ def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_
     jobs = {job.id: job for job in scenario.load}
     results = []
     for check in [*implicit, *requested]:
-        try:
-            by_client = [run_check(each, history, sizes, jobs, load) for each in _for_each_client(check, jobs)]
-        except HarnessError as error:
-            if hint := analyze_fakes(scenario).closed_connection_hint(str(error)):
-                raise HarnessError(f"{error}{hint}") from error.__cause__
-            raise
+        by_client = [run_check(each, history, sizes, jobs, load) for each in _for_each_client(check, jobs)]
         results.append(replace(_combine_clients(by_client), subject=_subject_of(check)))
-    results += [replace(_check_program(name, end, scenario), subject=name) for name, end in history.programs.items()]
+    results += [replace(_check_program(name, end), subject=name) for name, end in history.programs.items()]
     results += [sometimes(event, history) for event in expect.sometimes]
     results += [never(event, history) for event in expect.never]
     scripted = [step.id for step in scenario.script if not step.random_faults]
@@ -121,11 +115,10 @@ def evaluate_checks(scenario: Scenario, history: History, load: Load = check_or_
     return results
 
 
-def _check_program(name: str, end: ProgramEnd, scenario: Scenario) -> CheckResult:
+def _check_program(name: str, end: ProgramEnd) -> CheckResult:
     starts = f"after {end.starts} start{'' if end.starts == 1 else 's'}"
     if end.error:
-        hint = analyze_fakes(scenario).closed_connection_hint(end.error)
-        return broken(f"{name} raised {end.error}, {starts}{hint}", check="program")
+        return broken(f"{name} raised {end.error}, {starts}", check="program")
     if not end.has_ended:
         return broken(f"{name} was still running at the end of the run, {starts}", check="program")
     return holds(f"{name} returned {starts}", check="program")
@@ -211,7 +204,7 @@ def run_check(
     history: History,
     sizes: Mapping[str, int],
     jobs: Mapping[str, JobBlock],
-    load: Load = check_or_program_of,
+    load: Load = check_of,
 ) -> CheckResult:
     """Evaluate one check against the recorded events of a run.
 

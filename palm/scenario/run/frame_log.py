@@ -57,7 +57,6 @@ class FrameLog:
         self._missed: dict[tuple[str, int], None] = {}
 
     def begin(self, cluster: Cluster) -> None:
-        self.omitted, self._frames, self._missed = 0, [], {}  # a run may be repeated
         cluster.world.network.observer = self
         self.timeline = None if self._record is None else self._record(cluster)
 

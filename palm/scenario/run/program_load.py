@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from palm import errors
 from palm.client.client import Client
-from palm.scenario.fake_compatibility import analyze_fakes
-from palm.scenario.model import Scenario
+from palm.scenario import fakes
 from palm.scenario.programs import ProgramBlock
 from palm.scenario.run.failed_starts import with_cause_of_absence
-from palm.scenario.user_code import check_or_program_of
+from palm.scenario.user_code import program_of
 from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
@@ -20,13 +19,13 @@ RESTART_AFTER_NS = NANOSECONDS
 
 
 class ProgramLoad:
-    def __init__(self, block: ProgramBlock, cluster: Cluster, scenario: Scenario) -> None:
+    def __init__(self, block: ProgramBlock, cluster: Cluster) -> None:
         self.block = block
         self.client = SimWorld(cluster, block.id, block.host)
         self.has_ended = False
         self._cluster = cluster
         self._kernel = cluster.world.kernel
-        self._main = check_or_program_of(block.run, analyze_fakes(scenario).variables_of_programs())
+        self._main = program_of(block.id, block.run)
         self._starts = 0
         self._error = ""
         self.error_types: tuple[str, ...] = ()
@@ -39,15 +38,18 @@ class ProgramLoad:
         return ProgramEnd(self.has_ended, self._starts, self._error)
 
     @property
-    def has_crashed(self) -> bool:
-        """Whether the program is stuck, or has raised anything but a failed assertion."""
-        return not self.has_ended or (bool(self._error) and not self._error.startswith("AssertionError"))
+    def crash(self) -> str:
+        """A description if the program is stuck, or has raised anything but a failed assertion. Otherwise empty."""
+        if self._error and self.error_types[:1] != (AssertionError.__name__,):
+            return f"program {self.block.id} raised {self._error}"
+        return "" if self.has_ended else f"program {self.block.id} did not end"
 
     def _restart(self) -> None:
         if not self.has_ended:
             self._kernel.call_at(self._kernel.now + RESTART_AFTER_NS, self._start)
 
     def _start(self) -> None:
+        fakes.on_program_start(self.block.id, self._starts, self.client.program)
         self._starts += 1
         self.client.program.state.entry_points = (self._main,)
         self.client.spawn("main", self._run)

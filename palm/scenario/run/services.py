@@ -6,17 +6,15 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from email.message import EmailMessage
 from functools import partial
 from pathlib import Path
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
-from palm.scenario import fakes
 from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
-from palm.scenario.fake_compatibility import Location, analyze_fakes
 from palm.scenario.model import Scenario
 from palm.scenario.modules import unload
 from palm.scenario.primitives import ActionResult, count_from_now
@@ -57,9 +55,7 @@ def environment(variables: Mapping[str, str]) -> Iterator[Path | None]:
         time.tzset()
 
 
-def start_services(
-    scenario: Scenario, world: World, private_connections: Collection[Location] = ()
-) -> dict[str, list[EmailMessage]]:
+def start_services(scenario: Scenario, world: World) -> dict[str, list[EmailMessage]]:
     """Start the scenario's simulated services, and return the lists to which its mail services add their messages.
 
     Raises ScenarioError if one of them cannot start.
@@ -86,8 +82,7 @@ def start_services(
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                with analyze_fakes(scenario).loading(name, fakes.start_sharing(), private_connections):
-                    service = services.add_http(block.url, fake_of(block.run))
+                service = services.add_http(block.url, fake_of(scenario, name, block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
             raise ScenarioError(f"{position}: {error}") from error

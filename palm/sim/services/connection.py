@@ -98,6 +98,8 @@ class Connection:
         if is_step:
             effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
             service.requests += 1
+            if current_process() is None and _changes_data(request):
+                direct_writes.note_on_import()
         elif request.description and not self.kernel.running:
             self.kernel.jump(self.kernel.direct_request_ns)
             if request.writes and not request.statements:
@@ -285,3 +287,9 @@ def _refusal() -> Exception:
     """
     error = os_error(errno.ECONNREFUSED)
     return sys.modules["httpcore"].ConnectError(error) if "httpcore" in calling_packages() else error
+
+
+def _changes_data(request: ServiceRequest) -> bool:
+    if request.statements:
+        return any(direct_writes.changes_rows(sql) for sql, _ in request.statements)
+    return request.writes

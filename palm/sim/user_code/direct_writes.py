@@ -1,4 +1,7 @@
-"""Counts the writes that a test makes itself, such as its own `UPDATE`. They are not steps of any timeline."""
+"""Counts the writes that a test makes itself, such as its own `UPDATE`. They are not steps of any timeline.
+
+The writes of a module that is being imported are counted separately.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,11 @@ _SQL_WRITE = re.compile(
     r"|^\s*(CALL|DO)\b|\bFROM\s+STDIN\b"
 )
 _TEXT_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_SCHEMA_CHANGE = re.compile(
+    r"(?is)(^|;)\s*(CREATE\s+(TEMP\w*\s+)?TRIGGER\b[^;$]*\bBEGIN\b.*?;\s*END\b"
+    r"|(CREATE|DROP|ALTER)\b((?P<quote>\$\w*\$).*?(?P=quote)|[^;])*)"
+)
+"""Includes the body of an SQLite trigger or a PostgreSQL function, whose statements do not run yet."""
 
 Line = tuple[str, int]
 
@@ -23,6 +31,8 @@ count = 0
 """The count is never reset, so compare two readings."""
 reading_lines, writing_lines = Counter[Line](), Counter[Line]()
 """The number of SQL reads and writes that each line of a test function has caused."""
+on_import = Counter[str]()
+"""The number of writes that each module has made while it was imported outside any simulated process, by its file."""
 
 
 def note() -> None:
@@ -45,6 +55,19 @@ def note_sql(sql: str) -> None:
         writing_lines.update(_line_of_test())
     else:
         reading_lines.update(_line_of_test())
+
+
+def note_on_import() -> None:
+    """Count a write for the innermost module that is being executed."""
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "<module>" and (file := frame.f_globals.get("__file__")):
+            on_import[file] += 1
+            return
+
+
+def changes_rows(sql: str) -> bool:
+    """Whether any statement in `sql` may change data, and not just the schema."""
+    return bool(_SQL_WRITE.search(_SCHEMA_CHANGE.sub(" ", _TEXT_OR_COMMENT.sub(" ", sql))))
 
 
 def _line_of_test() -> list[Line]:

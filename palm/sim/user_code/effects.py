@@ -22,6 +22,7 @@ from typing import Any, Literal, cast
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.process import Process as Process
+from palm.sim.user_code import direct_writes
 from palm.sim.user_code.concurrency.callers import Callers, inherited_callers
 from palm.sim.user_code.environment import current_environment, thread
 from palm.sim.user_code.origin import (
@@ -34,6 +35,9 @@ from palm.sim.user_code.origin import (
     is_in_journal,
 )
 from palm.sim.user_code.sites import Site, current_site
+
+_KEEPS_DATA = ("mkdir ", "open /dev/null ", "write /dev/null ")
+"""The beginnings of the descriptions of file effects that change no data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,6 +209,8 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     if takes_time:
         _spend_time()
     process = _live_process()
+    if process is None and writes and kind == "file" and not description.startswith(_KEEPS_DATA):
+        direct_writes.note_on_import()
     if process is None or not process.observers:
         return None
     started = Effect(process, kind, description, writes, *current_origin())

@@ -64,7 +64,12 @@ _IS_NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ?
 
 _END_CLAIM = "holder = NULL, key_holder = NULL, claim = NULL"
 _RELEASE = "holder = NULL, key_holder = NULL, claim = CASE WHEN crashes > 0 THEN claim END"
-"""After a crash, `claim` is kept. It shows that the crashed claim was not one of an earlier release."""
+"""After a crash, `claim` is kept, for `_HAS_UNKNOWN_STAGES`."""
+
+_HAS_UNKNOWN_STAGES = "crashes > 0 AND COALESCE(claim, -1) < 0"
+"""A claim without a serial number has crashed, and it is unknown which stages it covered. The task's next claims negate
+their serial numbers, so that this is still known if they are undone, or crash too.
+"""
 
 _NEXT_STAGE = (
     "resume_stage = ?, resume_payload = ?, is_split = ?, replay_from = COALESCE(?, replay_from), "
@@ -77,11 +82,12 @@ _DONE = (
 
 _FAIL_WHILE_RUNNING = f"{FAIL}, failed_tries = 0"
 _FAIL_AND_END_CLAIM = f"{_FAIL_WHILE_RUNNING}, {_END_CLAIM}"
-_DELAY = (
+_SCHEDULE = (
     "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "
-    f"resume_payload = COALESCE(?, resume_payload), {_END_CLAIM}"
+    "resume_payload = COALESCE(?, resume_payload)"
 )
-_RETRY = f"{_DELAY}, start_by = NULL, crashes = 0"
+_DELAY = f"{_SCHEDULE}, {_RELEASE}"
+_RETRY = f"{_SCHEDULE}, {_END_CLAIM}, start_by = NULL, crashes = 0"
 """The function has run without crashing, so the task can no longer expire, and is not a suspect."""
 
 _SNOOZE = f"not_before = ?, {_RETRY}, attempts = attempts - 1"
@@ -94,14 +100,15 @@ _Result = tuple[bytes, str, int, int]
 """A task's packed results, and the parameters of `_IS_CURRENT`."""
 
 SIZE = "LENGTH(COALESCE(resume_payload, payload))"
-_TO_CLAIM = f"number, {SIZE} AS size, crashes > 0 AND claim IS NULL AS was_whole, {IS_SNOOZED} AS was_snoozed"
+_TO_CLAIM = f"number, {SIZE} AS size, {_HAS_UNKNOWN_STAGES} AS is_unknown, {IS_SNOOZED} AS was_snoozed"
 
 _UNKNOWN_IF_COMPUTED_AGAIN = "COALESCE(progress_input, CASE WHEN progress_stage > resume_stage THEN progress END)"
 """A checkpoint without a digest holds only until an earlier stage runs again. It then gets one that matches nothing."""
 
 # The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
 _START = (
-    "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
+    "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, "
+    f"claim = CAST(? AS BIGINT) * CASE WHEN {_HAS_UNKNOWN_STAGES} THEN -1 ELSE 1 END, dispatcher = ?, holder = ?, "
     "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
     "needs_check = CASE WHEN key_limit > 1 THEN 1 ELSE needs_check END, "
     f"progress_input = {_UNKNOWN_IF_COMPUTED_AGAIN}, "
@@ -116,11 +123,7 @@ _NULLS_FOR_READY, _NULLS_FOR_STARTED = ", ".join(["NULL"] * 4), ", ".join(["NULL
 
 _IS_GONE = "NOT IN (SELECT id FROM palm_dispatchers)"
 _IS_ORPHAN = f"{_OF_SERVER} AND state = 'running' AND dispatcher {_IS_GONE}"
-_HAS_LOST_HOLDER = (
-    f"namespace = ? AND holder IS NOT NULL AND state <> 'running' AND holder {_IS_GONE}",
-    # Release 0.4.0 sets only `key_holder`.
-    f"namespace = ? AND key_holder IS NOT NULL AND holder IS NULL AND key_holder {_IS_GONE}",
-)
+_HAS_LOST_HOLDER = f"namespace = ? AND holder IS NOT NULL AND state <> 'running' AND holder {_IS_GONE}"
 
 
 class Claims:
@@ -275,11 +278,13 @@ class Claims:
 
     def _on_started(self, tx: TaskTransaction, lane: Lane, ready: Sequence[Row], started: Sequence[Row]) -> list[Claim]:
         """Return the new claims. `ready` has the columns `_TO_CLAIM`, and `started` has `_STARTED`."""
-        flags = {number: (bool(was_whole), bool(was_snoozed)) for number, _, was_whole, was_snoozed in ready}
+        flags = {number: (bool(is_unknown), bool(was_snoozed)) for number, _, is_unknown, was_snoozed in ready}
         claims = []
         for number, *columns, holder in sorted(started):
             if holder:  # SQLite 3.34 also returns the withheld tasks
-                claims.append(Claim._make((number, self.serial, lane, *columns, tx.now, *flags[number])))
+                is_unknown, was_snoozed = flags[number]
+                serial = -self.serial if is_unknown else self.serial
+                claims.append(Claim._make((number, serial, lane, *columns, tx.now, is_unknown, was_snoozed)))
         if len(claims) < len(flags):  # a withheld task has yet to be expired or unblocked
             tx.notify(self._server, f"{CHECK} {min(flags)}")
         self._take_turns(tx, lane, claims)
@@ -523,15 +528,14 @@ class Claims:
 
     def has_orphans(self, tx: TaskTransaction) -> Queries[bool]:
         """Return whether `take_over` has anything to do."""
-        conditions: list[Statement] = [(where, [tx.namespace]) for where in _HAS_LOST_HOLDER]
-        conditions.append((_IS_ORPHAN, self._server_key))
+        conditions: list[Statement] = [(_HAS_LOST_HOLDER, [tx.namespace]), (_IS_ORPHAN, self._server_key)]
         found = yield [(f"SELECT number FROM palm_tasks WHERE {where}", values) for where, values in conditions]
         return any(found)
 
     def take_over(self, tx: TaskTransaction) -> list[str]:
         """End the claims of the dispatchers that have been removed, and return the ids of their running tasks."""
         ids = tx.run(self._count_crashes(tx, PROCESS_DIED, _IS_ORPHAN, *self._server_key))
-        tx.run(together(*(self._release(tx, where, tx.namespace) for where in _HAS_LOST_HOLDER)))
+        tx.run(self._release(tx, _HAS_LOST_HOLDER, tx.namespace))
         return ids
 
     def later_servers(self, tx: TaskTransaction) -> Queries[list[str]]:
@@ -569,13 +573,7 @@ class Claims:
             max_crashes = MAX_SHARED_CRASHES if is_shared else MAX_CRASHES
             if crashes >= max_crashes:
                 errors[number] = _dead_letter(id, crashes, cause)
-        # A claim of an earlier release has no holder. It loses the serial number, which `_TO_CLAIM` then notices.
-        _update(
-            tx,
-            "crashes = crashes + 1, claim = CASE WHEN holder = dispatcher THEN claim END, history = history || ? "
-            "WHERE number = ?",
-            entries,
-        )
+        _update(tx, "crashes = crashes + 1, history = history || ? WHERE number = ?", entries)
         tx.fail(errors)
         state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
         yield from tx.change_waiting(state, first_column(rows), where="finished_at IS NULL")

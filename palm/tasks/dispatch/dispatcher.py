@@ -42,7 +42,7 @@ from math import inf
 from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 
 from palm.core.text.names import SHIPPED
-from palm.errors import JournalError, PalmError
+from palm.errors import FateUnknown, JournalError, PalmError
 from palm.journal.connection_limits import advice_for, reached_limit
 from palm.journal.stalls import DeadDispatchers, LabelledWriter, dispatcher_label
 from palm.journal.subscriptions import listener_may_share_limit, pause_listeners
@@ -63,7 +63,17 @@ from palm.tasks.dispatch.last_chance import LastChance
 from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
 from palm.tasks.dispatch.log_thread import LogThread
-from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Unstarted, fate_unknown_error
+from palm.tasks.dispatch.old_dispatchers import OldDispatchers
+from palm.tasks.dispatch.outcomes import (
+    Claim,
+    ClaimId,
+    Crashed,
+    Failed,
+    Finished,
+    Unstarted,
+    fate_unknown_error,
+    unknown_stages_error,
+)
 from palm.tasks.dispatch.placement import Placement
 from palm.tasks.dispatch.probe import Findings, probe
 from palm.tasks.dispatch.progress import ProgressReports
@@ -135,6 +145,7 @@ class Dispatcher:
         self._lanes = ReadyLanes(self._claims, self._django)
         self._last_chance = LastChance(self._claims, self._runs_in_process)
         self._roster = Roster(self._server, self._id, instance.host.name)
+        self._old_dispatchers = OldDispatchers()
         self._notifications: deque[tuple[str, int]] = deque()
         """The texts that the journal's listener has received, each with the host's time."""
         self._own_notices: deque[str] = deque()
@@ -345,7 +356,7 @@ class Dispatcher:
             case [notices.CANCELLED]:
                 if self._held.ids:  # the heartbeat finds out whether it was one of these
                     self._heartbeat_at = _AT_ONCE
-            case _:  # such as the empty notification of release 0.3.0
+            case _:  # such as an empty notification
                 self._must_scan = True
 
     def _defer_timer(self) -> None:
@@ -587,19 +598,26 @@ class Dispatcher:
         self._has_claimed |= bool(claimed)
         runnable = []
         for claim in claimed:
-            if claim.crashes and self._may_have_run_once(claim, plans.get(claim.lane), is_local):
-                self._held.outcomes.append(Failed(claim, fate_unknown_error(claim.id)))
-            else:
+            error = self._refusal_to_repeat(claim, plans.get(claim.lane), is_local) if claim.crashes else None
+            if error is None:
                 runnable.append(claim)
+            else:
+                self._held.outcomes.append(Failed(claim, error))
         return runnable
 
-    def _may_have_run_once(self, claim: Claim, plan: Plan | None, is_local: bool) -> bool:
-        """Whether the claim that has crashed may have started an at-most-once stage."""
-        if plan is not None:
-            # An earlier release's claim covered the whole rest of the route.
-            covered_once = plan.has_once if claim.was_claimed_whole else plan.is_once
-            if covered_once:
-                return True
+    def _refusal_to_repeat(self, claim: Claim, plan: Plan | None, is_local: bool) -> FateUnknown | None:
+        """Return the task's error if the claim that has crashed may have started an at-most-once stage."""
+        has_later_stages = claim.lane.stage + 1 < len(claim.lane.queue.route)
+        if claim.has_unknown_stages and has_later_stages:
+            if plan is None:  # only the route's first server knows the options of the other stages
+                return unknown_stages_error(claim.id)
+            if plan.has_once:
+                return fate_unknown_error(claim.id)
+        return fate_unknown_error(claim.id) if self._covers_once(claim, plan, is_local) else None
+
+    def _covers_once(self, claim: Claim, plan: Plan | None, is_local: bool) -> bool:
+        if plan is not None and plan.is_once:
+            return True
         if self._django:
             return self._django.is_at_most_once(claim)
         return is_local and options_of(self._instance.functions[claim.lane.target.function]).at_most_once
@@ -645,7 +663,9 @@ class Dispatcher:
                 is_running = tx.run(self._claims.held(tx, locks=True))
             unknown = is_running.keys() - self._held.ids
             self._held.end_unknown(tx, unknown)
+            self._old_dispatchers.refuse(self._roster.others)
             self._roster.remove(tx, dead)
+            self._old_dispatchers.upgrade_claims(tx)
             if self._django:
                 self._django.declarations.reconcile(tx, self._id)
             skips_sweep = findings is not None and not (findings.needs_sweep or dead or unknown)
@@ -757,10 +777,7 @@ class Dispatcher:
         return bool(has_orphans or deserted)
 
     def _find_work(self, tx: TaskTransaction) -> Queries[None]:
-        parts = [self._claims.release_suspect(tx), self._scan(tx), self._settler.search(tx)]
-        if self._django:
-            parts.append(self._django.name_stored_tasks(tx))
-        yield from together(*parts)
+        yield from together(self._claims.release_suspect(tx), self._scan(tx), self._settler.search(tx))
 
     def _scan(self, tx: TaskTransaction) -> Queries[None]:
         """Find the ready and the delayed tasks without relying on notices."""

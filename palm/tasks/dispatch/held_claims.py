@@ -68,6 +68,6 @@ class HeldClaims:
         """End claims that only the journal lists. If their commit got no reply, they have not started. Otherwise the
         journal has lost the commits that ended them, and they may have run.
         """
-        unstarted = [(number, serial) for number, serial in claims if serial in self._unconfirmed]
+        unstarted = [(number, serial) for number, serial in claims if abs(serial) in self._unconfirmed]
         self._claims.undo(tx, unstarted)
         self._claims.abandon(tx, claims)  # counts a crash for those that are still running

@@ -22,7 +22,7 @@ ClaimId = tuple[int, int]
 class Claim(NamedTuple):
     """The right to run a task's next stage. `payload` is the input of that stage.
 
-    `was_claimed_whole` means that an earlier release had the last claim, and so may have run the later stages too.
+    `has_unknown_stages` means that it is unknown which stages the claim that has crashed covered.
     """
 
     number: int
@@ -43,7 +43,7 @@ class Claim(NamedTuple):
     progress_input: bytes | None
     due_at: float | None
     claimed_at: float
-    was_claimed_whole: bool
+    has_unknown_stages: bool
     was_snoozed: bool
 
     @property
@@ -70,7 +70,7 @@ class Claim(NamedTuple):
     def message_metadata(self, *, is_local: bool = False) -> bytes:
         """Return the metadata of the stage's message. `is_local` means that it runs on the dispatcher's instance."""
         fence, checkpoint = FENCE.pack(self.number, self.claimed_at, self.crashes), self.checkpoint
-        if is_local and self.lane.stage:  # another instance may be of an earlier release, or run further stages
+        if is_local and self.lane.stage:  # another instance may run further stages
             fence += self._input_digest()
         # Concatenating encoded protobuf messages merges their fields.
         return self.metadata + encode_task_metadata(
@@ -165,11 +165,17 @@ def outcome_of_failure(claim: Claim, status: int, payload: Payload, route: Route
     if claim.lane.stage or claim.crashes:
         with_definite(error, False)
     if isinstance(error, HandlerFailed) and (is_once or error.kind == "TimeoutError"):
-        error._is_at_most_once = is_once  # False tells a timeout from one that an earlier release has stored
+        error._is_at_most_once = is_once  # for a timeout, None would mean unknown
     return Failed(claim, error, payload.retry if isinstance(payload, Failure) else None)
 
 
 def fate_unknown_error(id: str) -> FateUnknown:
     return FateUnknown(
         f"task {id!r} may or may not have run: its process stopped, and a function on its route is at_most_once"
+    )
+
+
+def unknown_stages_error(id: str) -> FateUnknown:
+    return FateUnknown(
+        f"task {id!r} may or may not have run: its process stopped at an unknown stage, which may be at_most_once"
     )

@@ -59,8 +59,6 @@ def probe(tx: TaskTransaction, server: str, claims: Claims, django: DjangoTasks 
         conditions.decide_some(tx, 0),
         timers.past_keep(tx, server, 1),
     ]
-    if django:
-        searches.append(django.name_stored_tasks(tx))
     [(deadlines, deadline_values)] = next(blocking.servers_past_deadline(tx))
     [(unchecked, unchecked_values)] = next(blocking.unchecked(tx, 0))
     next_task, next_firing = next(timers.next_due(tx, server, 0.0, django.declarations.text if django else ""))

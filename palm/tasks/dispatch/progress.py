@@ -1,7 +1,7 @@
 """`ProgressReports`, which collects the values of `set_progress` in a process, and stores the latest of each task.
 
 A function's message carries a `fence` that names its claim: the task's row, when it was claimed, and how many crashes
-it had then. Every release changes the second when it claims the task again, and the third when it takes the task over.
+it had then. The second changes when the task is claimed again, and the third when it is taken over.
 A value is stored only if neither has happened. Unlike `holder`, the fence still matches once the outcome is stored, so
 a last value that arrives after its outcome is not lost.
 

@@ -14,7 +14,7 @@ from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 from palm.core.message import Peer
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Route, Stage
-from palm.errors import JobCancelled, NoSuchFunction, PalmError
+from palm.errors import JobCancelled, NoSuchFunction, NoSuchServer, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.tasks.dispatch.local_runner import UNLIMITED_SLOTS
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted, counted_as
@@ -97,7 +97,7 @@ class RemoteRunner:
         plans = {}
         for lane in lanes:
             rest = self._job(lane, _rest_of(lane))
-            if isinstance(rest.error, NoSuchFunction):  # a deploy may still bring it
+            if isinstance(rest.error, NoSuchFunction | NoSuchServer):  # a deploy may still bring it
                 continue
             if rest.error is not None:
                 # The tasks are claimed only so that `send` can fail them.
@@ -130,6 +130,9 @@ class RemoteRunner:
         job = rest
         if rest.error is None:
             job = self._job(lane, self._section(lane, rest))
+        if isinstance(job.error, NoSuchServer):  # all its instances are too old, so the tasks wait for a deploy
+            self._on_ended(list(map(Unstarted, claims)))
+            return
         if job.error is not None:
             self._on_ended([Failed(claim, job.error) for claim in claims])
             self._jobs.pop((lane, len(job.route))).end()  # a new instance may accept the next tasks
@@ -218,9 +221,7 @@ class RemoteRunner:
         member = self._dispatchers.get(peer)
         if member is None:
             return peer in self._without_dispatcher
-        if member.claimable is None:  # an earlier release claims the first stage by itself
-            return member.server != self._server
-        return member.exits_at is None and not member.can_claim(lane)
+        return member.exits_at is None and not member.is_too_old and not member.can_claim(lane)
 
     def _room(self, lane: Lane, rest: RouteJob, section: Route) -> int:
         """Return how many more claims to send for the stages of `section`."""
@@ -259,7 +260,7 @@ def _must_reopen(job: RouteJob, now: int) -> bool:
         return False
     if isinstance(job.error, JobCancelled):
         return True
-    is_outdated = job.lacks_function != isinstance(job.error, NoSuchFunction)
+    is_outdated = isinstance(job.error, NoSuchServer) or job.lacks_function != isinstance(job.error, NoSuchFunction)
     return is_outdated and now - job.opened_at > REOPEN_NS
 
 

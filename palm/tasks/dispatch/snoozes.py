@@ -3,7 +3,7 @@
 A lane is claimed by row number, and a task keeps its row. If a snoozed task became ready as soon as it was due, it
 would be first in its lane again, and enough such tasks would starve all later ones. It therefore stays `scheduled`
 until its lane has no task left that was ready before it, or until it gets a *turn*. Each fresh task that is claimed
-gives one turn, so a backlog cannot starve the snoozed tasks either. Earlier releases also make such a task ready.
+gives one turn, so a backlog cannot starve the snoozed tasks either.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from functools import cache
 from itertools import count
@@ -14,9 +15,10 @@ from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.loading.packages import name_in_package
 from palm.scenario.checks.evaluate import evaluate_checks
 from palm.scenario.checks.verdict import CheckResult
-from palm.scenario.fake_compatibility import ReaderCopies, analyze_fakes
 from palm.scenario.scenario import Scenario
 from palm.scenario.server_files import as_script, callable_in
+from palm.scenario.sharing.guard import SharingGuard
+from palm.scenario.sharing.uses import User
 from palm.scenario.sources import CodeRef
 from palm.scenario.user_code import import_from
 from palm.sim.history import History
@@ -28,43 +30,59 @@ from palm.testbed.services.shared_sqlite import share_connections_between_thread
 
 _shared = cache(SharedModules)
 _numbers = count()
-_copies: ReaderCopies
+_guard: SharingGuard
+_checks: list[User] = []
+_FAKES = User("service", "")
 
 
 def serve_fakes(scenario: Scenario, ports: Mapping[str, int]) -> None:
     """Load the applications of the HTTP services, and serve each at the port for its name."""
     from palm.testbed.services.http import serve_in_background
 
-    global _copies
+    global _guard
     share_connections_between_threads()
-    applications = {}
+    _guard = SharingGuard(scenario, _shared(), _running_user, is_simulated=False)
+    applications, from_files = {}, []
     for name, service in scenario.world.services.items():
         if service.run is None:
             continue
         _share_loaded_modules()
+        known = len(_shared().modules)
         try:
-            with analyze_fakes(scenario).loading(name, _shared()):
-                applications[Mount("http", LOOPBACK, ports[name], service.path)] = _load(service.run, _shared().add)
+            _, application = _load(service.run, _shared().add)
         except (HarnessError, ScenarioError) as error:
             raise ScenarioError(f"{scenario.file}:{service.line}: world.services.{name}: {error}") from error
-    _share_loaded_modules()
-    _copies = analyze_fakes(scenario).reader_copies(_shared())
+        _share_loaded_modules()
+        if service.run.module is None:
+            from_files += list(_shared().modules.values())[known:]
+        applications[Mount("http", LOOPBACK, ports[name], service.path)] = _guard.add_fake(name, application)
+    _guard.start(from_files)
+    _guard.switch_to(_FAKES)
     serve_in_background(applications)
 
 
 def check_with_fakes(scenario: Scenario, history: History) -> list[CheckResult]:
     _share_loaded_modules()
-    results = evaluate_checks(scenario, history, _load_check)
-    if _copies.warning:
-        sys.stderr.write(f"warning: {scenario.file}: {_copies.warning}\n")
+    try:
+        results = evaluate_checks(scenario, history, _load_check)
+    except HarnessError:
+        _guard.raise_if_shared()
+        raise
+    _guard.raise_if_shared()
     return results
 
 
 def _load_check(code: CodeRef) -> Callable[..., object]:
-    _shared().update_links()
-    _copies.prepare_for(code)
     _shared().replace_copies(_shared().modules)
-    return _load(code)
+    _checks.append(User("check", code.class_name, len(_checks)))
+    _guard.switch_to(_checks[-1])
+    module, function = _load(code)
+    _guard.add_reader(_checks[-1], code, module, function)
+    return function
+
+
+def _running_user() -> User:
+    return _checks[-1] if _checks and threading.current_thread() is threading.main_thread() else _FAKES
 
 
 def _share_loaded_modules() -> None:
@@ -73,10 +91,14 @@ def _share_loaded_modules() -> None:
             _shared().add(module)
 
 
-def _load(code: CodeRef, before_running: Callable[[ModuleType], None] = lambda module: None) -> Callable[..., object]:
+def _load(
+    code: CodeRef, before_running: Callable[[ModuleType], None] = lambda module: None
+) -> tuple[ModuleType, Callable[..., object]]:
     if code.module is not None:
-        return import_from(code.module, code.class_name)
-    return callable_in(_shared().find(code.file) or _execute(code.file, before_running), code.file, code.class_name)
+        function = import_from(code.module, code.class_name)
+        return sys.modules[code.module.name], function
+    module = _shared().find(code.file) or _execute(code.file, before_running)
+    return module, callable_in(module, code.file, code.class_name)
 
 
 def _execute(path: Path, before_running: Callable[[ModuleType], None]) -> ModuleType:
@@ -96,7 +118,6 @@ def _execute(path: Path, before_running: Callable[[ModuleType], None]) -> Module
             spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         raise ScenarioError(f"{path} does not load: {describe_error(error, path)}") from error
-    _shared().on_executed(module)
     return module
 
 

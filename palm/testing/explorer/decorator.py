@@ -14,8 +14,9 @@ from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.scenario.fault_names import as_fault
 from palm.testing.explorer import examples
 from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, FailedRun, Options
+from palm.testing.explorer.replay_token import plan_of, token_for
 from palm.testing.explorer.session import Session, WeakTestWarning
-from palm.testing.injection.plan import FAULTS, Plan
+from palm.testing.injection.plan import FAULTS
 from palm.testing.injection.runner import Runner
 from palm.testing.isolation.module_state import ModuleState
 from palm.testing.simulate import Simulation
@@ -55,7 +56,7 @@ def explore(
     """Run a test many times, injecting a fault at each point where its servers perform I/O or wait.
 
     The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
-    commits, requests, file writes, store operations, calls and awaits of the servers. For named jobs, the
+    commits, requests, file operations, store operations, calls and awaits of the servers. For named jobs, the
     first run also records each commit to the job journal, each read of input and each write of output. Each later run
     injects one fault at one of the recorded operations, or changes the random timing. If time remains after every
     single fault has been tried, the test is run with two faults at a time. The first failure is raised with an
@@ -210,7 +211,7 @@ def _explore(runner: Runner, options: Options, session: Session, arguments: Mapp
     exploration, blob = session.exploration, examples.current_example() if example_count else ""
     example = blob or repr(arguments) if example_count else None
     if session.replay or example in session.failed_examples:
-        plan = Plan.parse(session.replay.partition("@")[0]) if session.replay else session.failed_examples[example]
+        plan = plan_of(session.replay) if session.replay else session.failed_examples[example]
         failure, is_complete = exploration.replay(runner, plan, session.on_fault)
         if not is_complete and failure is None:
             text = f"the replay did not reach all faults of {plan}, because the code now performs different operations"
@@ -220,7 +221,7 @@ def _explore(runner: Runner, options: Options, session: Session, arguments: Mapp
     if failure is not None:
         if example is not None:
             session.failed_examples[example] = failure.plan
-        session.failure, session.replay_token = failure, f"{failure.plan}@{blob}" if blob else str(failure.plan)
+        session.failure, session.replay_token = failure, token_for(failure.plan, blob)
         failure.error.add_note(_failure_note(failure, session))
         raise failure.error
     if example_count is None and not session.replay:

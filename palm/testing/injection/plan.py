@@ -51,7 +51,7 @@ class Point(NamedTuple):
 
 class Plan(NamedTuple):
     """The random seed and the faults of one test run. `str(plan)` gives text such as `0/kill-after:sqlite:12`, which
-    can be passed to pytest's `--palm-replay` option to repeat the run.
+    is the main part of a replay token.
     """
 
     seed: int
@@ -102,6 +102,8 @@ def faults_at(step: Step, phase: Phase) -> dict[str, float]:
         # Nothing sends a request again, so the kill that makes a message run twice is only a kill.
         kill = "kill" if step.execution is not None and step.execution.request is not None else "duplicate"
         return {kill: 0.05, "delay": 0.7} if phase == "after" else {}
+    if step.kind == "file" and not step.writes:  # a kill here would leave the same state as one at the previous step
+        return {"delay": 0.4, "pause": 0.55} if phase == "before" else {"delay": 0.5}
     read_penalty = 0.0 if step.writes else 0.3
     if step.kind == "postgres" and is_transaction_control(step, excluding=("COMMIT", "SET", "RESET")):
         read_penalty = 1.5  # faults at the neighbouring statements have the same effect

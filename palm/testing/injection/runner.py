@@ -73,6 +73,10 @@ class Run:
     """If so, the test's calls and queries between the fault and the failure."""
     writing_actions: set[Hashable] = field(default_factory=set)
     """If the test was held and passed, its actions that wrote after the fault."""
+    missed_files: set[str] = field(default_factory=set)
+    """The base names of the files that were changed only after a read, which was therefore not a step."""
+    file_beyond_limit: str = ""
+    """A changed file of which a read was not a step, because the run had made too many."""
 
     @property
     def has_failed(self) -> bool:
@@ -87,6 +91,8 @@ class Runner:
     options: Mapping[str, Any]
     """Arguments for `Simulation`."""
     restores_files: bool = True
+    changing_files: set[str] = field(default_factory=set)
+    """The base names of the files that a process is known to change, so that even the earlier reads are steps."""
 
     @starts_new_chunk
     def run(self, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None = None) -> Run:
@@ -95,6 +101,8 @@ class Runner:
         sim.on_server_module = self.modules.watch
         sim.max_start_s = MAX_START_S
         sim.is_explored = True
+        sim.file_reads.are_steps = True
+        sim.file_reads.expect_changes(self.changing_files)
         if self.modules.serves_web:
             sim.use_web_clock()  # fixtures may create rows before they call `serve_web`
         sim.cluster.world.affinity_uses = affinity_uses = Counter[bytes]()
@@ -168,4 +176,6 @@ class Runner:
             awaits_redelivery,
             reading_actions,
             writing_actions,
+            sim.file_reads.missed_names,
+            sim.file_reads.file_beyond_limit,
         )

@@ -6,10 +6,7 @@
 
 from palm.testing.machine.earlier_results import result_of
 from palm.testing.machine.model_machine import ModelMachine
-from palm.testing.machine.palm_machine import FORGET_CRASHED_CALLER_S as FORGET_CRASHED_CALLER_S
-from palm.testing.machine.palm_machine import MIN_FAILURES as MIN_FAILURES
 from palm.testing.machine.palm_machine import SETTINGS, PalmMachine
-from palm.testing.machine.palm_machine import SETTLE_S as SETTLE_S
 from palm.testing.machine.snapshots import LostAnswer
 
 __all__ = ["SETTINGS", "LostAnswer", "ModelMachine", "PalmMachine", "result_of"]

@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 
 from palm.client.aclient import AsyncClient
-from palm.core.client.affinity import SELF_ROUTING_KINDS, first_choice
+from palm.core.client.affinity import first_choice
+from palm.core.kinds import SELF_ROUTING_KINDS
 from palm.errors import ApplicationError, PalmError
 from palm.runtime.user_code.declarations.signatures import Hint
 from palm.sim.history import Interval

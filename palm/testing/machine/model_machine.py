@@ -146,14 +146,12 @@ class ModelMachine(PalmMachine):
         super().__init_subclass__(**rest)
         cls.TestCase.settings = settings(cls.TestCase.settings, stateful_step_count=4, report_multiple_bugs=False)
         cls.__tally, cls.__has_shown_failure, cls.__empty_bundles = ModelTally(cls), False, 0
-        _set_wait_rules(cls)
         run_rules = cls.TestCase.runTest
 
         @wraps(run_rules)
         def run_test(case: Any) -> None:
             __tracebackhide__ = True
             Definition(cls)
-            _set_wait_rules(cls)  # a fixture may have changed the durations
             progress = Progress(cls.__name__)
             try:
                 if _own_steps(cls):
@@ -272,6 +270,8 @@ class ModelMachine(PalmMachine):
         self._sim.inject("jump-clock", who=self._name(index), by=seconds)
         self._step()
 
+    @precondition(lambda machine: machine._palm_clock is not None)
+    @rule(seconds=_WAITS)
     def palm_wait(self, seconds: float, delayed_writes: Mapping[str, int] | None = None) -> None:
         """Internal: the Hypothesis rule that waits for the open calls, and then lets time pass.
 
@@ -300,6 +300,8 @@ class ModelMachine(PalmMachine):
         self.__waited_until_ns = sim.cluster.world.kernel.now
         earlier = callers.wait_before_next
         callers.wait_before_next = Interval(earlier.start if earlier else began_ns, self.__waited_until_ns)
+
+    __second_wait = __third_wait = palm_wait  # as many chances as `make_calls` has
 
     def __outlast_faults(self, sim: Simulation, until_ns: int) -> None:
         """Failure detection does not advance during a skip, so it must be complete before the first."""
@@ -443,20 +445,6 @@ class ModelMachine(PalmMachine):
     @classmethod
     def _palm_warn_if_weak(cls) -> None:
         cls.__tally.warn_if_weak()
-
-
-def _set_wait_rules(machine: type[ModelMachine]) -> None:
-    """Make `palm_wait` a rule only if there are durations. Even a disabled rule would change the other examples."""
-    names = "palm_wait", "_palm_second_wait", "_palm_third_wait"  # as many chances as `make_calls` has
-    if machine.palm_durations:
-        for name in names:
-            setattr(machine, name, _WAIT_RULE)
-    elif machine.palm_wait is _WAIT_RULE:  # a base class has durations
-        for name in names:
-            setattr(machine, name, ModelMachine.palm_wait)
-
-
-_WAIT_RULE = rule(seconds=_WAITS)(ModelMachine.palm_wait)
 
 
 def _own_steps(machine: type[ModelMachine]) -> list[str]:

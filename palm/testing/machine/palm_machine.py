@@ -26,7 +26,7 @@ from palm.testing import notes, rules
 from palm.testing.isolation.environment import restored_environment
 from palm.testing.isolation.module_state import ModuleState
 from palm.testing.machine import expected_results
-from palm.testing.machine.seeds import SEEDS, unmutated_seeds
+from palm.testing.machine.seeds import unmutated_seeds
 from palm.testing.machine.step_faults import StepFault, StepInjector, step_faults
 from palm.testing.machine.tally import Tally, count_interrupted, first_fault_ns, plural, real_service_caveats
 from palm.testing.project.empty_directory import empty_directory_hint
@@ -231,11 +231,12 @@ class PalmMachine(RuleBasedStateMachine):
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
-    @initialize(seed=st.runner().flatmap(lambda machine: unmutated_seeds() if machine.palm_strict else SEEDS))
+    @initialize(seed=st.runner().flatmap(lambda _: unmutated_seeds()))
     def begin(self, seed: int) -> None:
         """Internal: the initial Hypothesis rule, which starts the simulated cluster."""
         is_durable = inspect.getattr_static(self, "durable", False) is True
         sim = Simulation(seed=seed, durable=is_durable)
+        sim.file_reads.are_steps = True
         has_setup = type(self).palm_setup is not PalmMachine.palm_setup
         if has_setup or self.palm_strict or self.palm_packages:
             self.__start_isolated(sim, seed, has_setup=has_setup)
@@ -472,7 +473,7 @@ def is_built_in(method: object) -> bool:
 
 
 def _note_options_without_prefix(machine: type[PalmMachine]) -> None:
-    """Only the older options lack the prefix. Such a name may also be the machine's own, so this is not a warning."""
+    """Not all options have the prefix. Such a name may also be the machine's own, so this is not a warning."""
     built_in = [base for base in machine.__mro__ if base.__module__.startswith(PACKAGE)]
     scopes = [dict(vars(base)) for base in machine.__mro__ if base not in built_in]
     for option in (name for base in built_in for name in vars(base) if name in _PREFIXED_OPTIONS):

@@ -29,7 +29,7 @@ from palm.sim.services.postgres import backend, server
 from palm.sim.services.postgres.start import served_addresses
 from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.filesystem import reads, sqlite
+from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.patching.imports import Hook, when_imported
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file, short_name
@@ -69,7 +69,7 @@ class Guard:
         set_hypothesis_home_dir(self.files.scratch)
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]
-        sqlite.relocate, reads.are_reported = self.relocate, True
+        sqlite.relocate = self.relocate
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self.refuse("start a process")

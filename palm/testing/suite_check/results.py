@@ -39,7 +39,6 @@ class SuiteFinding(Struct):
         outcome: The part of `lines` that says what went wrong. The report shows only this part if another finding has
             explained the same race.
         conflict: The table, and the lines of the stale read and of the other request's write, if they are known.
-        former_ids: The ids under which 0.12.0 accepted the finding, and which therefore still do.
     """
 
     cause: str
@@ -51,7 +50,6 @@ class SuiteFinding(Struct):
     insert_line: tuple[str, int] | None = None
     racing_lines: list[tuple[str, int]] = field(default_factory=list)
     outcome: list[str] = field(default_factory=list)
-    former_ids: list[str] = field(default_factory=list)
     conflict: str = ""
 
     @property
@@ -67,7 +65,7 @@ class SuiteFinding(Struct):
     @property
     def ids(self) -> set[str]:
         """All names that accept the finding."""
-        return {self.id, self.cause_id, f"{self.cause}:all", *self.former_ids}
+        return {self.id, self.cause_id, f"{self.cause}:all"}
 
 
 class Checked(NamedTuple):

@@ -64,7 +64,7 @@ PAIRS_SHARE = 0.5
 """Pairs and repeats are tried only until this share of the budget is spent, so that the rest goes to new endpoints."""
 MIN_NEW_MODULES = 30
 """How many modules must have been imported for another warm-up to pay."""
-_LATE_FIELDS = ("status", "route", "is_route_new", "view", "mutations", "body", "tests_writes", "endings", "is_undone")
+_LATE_FIELDS = ("status", "route", "view", "mutations", "body", "tests_writes", "endings", "is_undone")
 """The attributes of a request that a snapshot from before it lacks, apart from its writes."""
 
 
@@ -324,7 +324,7 @@ class Scheduler:
         has_written = bool(requests[0].writes or last.problem)
         views = [request.view for request in requests]
         result = Result(self._test, endpoints, last.kind, last.is_refused, has_written, reason, views=views)
-        # Version 0.13 counted a write to the cache as checked, so a suite that has no others must keep passing.
+        # A suite whose requests write only to the cache has nothing to check, and passes.
         result.is_skipped = reason == ONLY_CACHE
         if is_repeat:  # the replay of another request does not make up for this one
             result.request_kind += f" in {self._test}, number {next(self._repeat_numbers)}"
@@ -365,7 +365,7 @@ class Scheduler:
                 self._ledger.claim(refresh, "checked")
         except RolledBack:
             result.has_written, result.is_rolled_back, result.is_replayed = False, True, True
-            # Version 0.12 counted these requests as checked, so a suite that has no others must keep passing.
+            # The application has undone these writes on purpose, so a suite that has no other requests passes.
             result.is_skipped = result.is_refused or replay.requests[0].is_undone
             is_certain = replay.requests[0].is_undone or replay.requests[0].endings == {"ROLLBACK"}
             if not is_certain:  # another request of this kind may keep its writes

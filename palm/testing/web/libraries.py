@@ -33,10 +33,10 @@ from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
 from palm.sim.user_code.patching.patches import Patches
 
 _CLIENT_ATTRIBUTES = (
-    (ClientConnection, "_palm_core"),
+    (ClientConnection, "_core"),
     (ClientConnection, "named_jobs"),
-    (Client, "_palm_tasks"),
-    (AsyncClient, "_palm_tasks"),
+    (Client, "_tasks"),
+    (AsyncClient, "_tasks"),
 )
 """The attributes through which a client reaches its cluster."""
 
@@ -78,7 +78,7 @@ class Libraries:
 
     def _simulated_client(self, client: ClientConnection) -> ClientConnection | None:
         """Return the client that stands in for a real one in the running process, if that is a web process."""
-        host, real = self._web_host(), vars(client).get("_palm_core")
+        host, real = self._web_host(), vars(client).get("_core")
         if host is None or real is None or isinstance(real.world, SimWorld):
             return None
         key = host, id(client)

@@ -128,7 +128,6 @@ class ProcessPool:
         app: Application = instance.make or self.spec.make
         sim.web_state.add(app, held_by_test())
         process = WebProcess(instance, host, app, sim.timeline, sim.cluster.recorder, self._on_process_change)
-        host.state.reports_file_reads = self.is_realistic  # more effects would change the default's replay tokens
         sim.web_libraries.trace_tasks(host.loop())
         self._processes[instance.index] = process
         self._on_process_change()

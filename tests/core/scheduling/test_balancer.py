@@ -114,10 +114,10 @@ def test_nothing_is_recalled_for_an_ejected_instance() -> None:
     assert sender.balancer.review(REVIEW_AT) == []
 
 
-def test_nothing_is_recalled_over_a_congested_link_or_from_an_older_release() -> None:
-    congested, older = with_idle_instance(), with_idle_instance()
-    congested["a"].destination.is_slow, older["a"].is_paced = True, False
-    assert congested.balancer.review(REVIEW_AT) == older.balancer.review(REVIEW_AT) == []
+def test_nothing_is_recalled_over_a_congested_link_or_without_flow_control() -> None:
+    congested, unpaced = with_idle_instance(), with_idle_instance()
+    congested["a"].destination.is_slow, unpaced["a"].is_paced = True, False
+    assert congested.balancer.review(REVIEW_AT) == unpaced.balancer.review(REVIEW_AT) == []
 
 
 def test_excess_is_recalled_when_a_function_becomes_slow() -> None:

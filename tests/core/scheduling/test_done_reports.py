@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -24,7 +23,7 @@ class Pair:
     def __init__(self) -> None:
         self.is_backed_up = False
         self.reporter = DoneReporter(lambda header: self.is_backed_up)
-        self.link = Link(replace(instance_of("one"), slots=(1, 1)), BEGIN)
+        self.link = Link(instance_of("one", slots=(1, 1)), BEGIN)
         self.window = self.link.window(HEADER)
         self.held: list[DoneCounter] = []
         self.now = BEGIN

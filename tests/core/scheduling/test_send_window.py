@@ -84,7 +84,7 @@ def test_untried_instance_gets_few_messages_until_it_succeeds_or_time_passes() -
     assert window.free_slots(BEGIN + 1) == MAX_IN_FLIGHT - UNTRIED_LIMIT + 1
 
 
-def test_instance_of_an_older_release_has_no_limit() -> None:
+def test_function_without_flow_control_has_no_limit() -> None:
     assert window_to(slots=0, is_paced=False).free_slots(BEGIN) == MAX_IN_FLIGHT
 
 

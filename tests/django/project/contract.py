@@ -313,7 +313,7 @@ def test_killing_a_task_aborts_its_running_statement(worker, client, how):
 
 
 def test_rate_and_pause_apply_to_one_name(worker, client):
-    (table := client._palm_tasks.table).pause("jobs.describe")
+    (table := client._tasks.table).pause("jobs.describe")
     with transaction.atomic():
         paused, limited = jobs.describe.enqueue(), [jobs.limited.enqueue() for _ in range(4)]
     starts = [finished(result).last_attempted_at for result in limited]

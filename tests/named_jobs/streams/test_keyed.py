@@ -19,7 +19,6 @@ from palm.named_jobs import runner
 from palm.named_jobs.streams import partitions
 from palm.named_jobs.streams.partitions import MIN_PARTITIONS, PartitionedSender
 from palm.named_jobs.streams.sender import MIN_BATCH
-from palm.runtime.user_code.streams import _Call
 from palm.testing import simulate
 
 BROKEN: set[str] = set()
@@ -376,22 +375,6 @@ def test_each_event_has_its_own_message_id(kind: type[Ids]) -> None:
         assert results(run) == [[outcome.id] for outcome in run.outcomes()]
         assert dict(run.stream.states(returns=int)) == {("mod", 0): 380, ("mod", 1): 400}
         assert run.stream.state(("mod", 1), returns=int) == 400
-
-
-def test_ids_are_listed_once_a_server_cannot_derive_them(few_partitions, monkeypatch) -> None:
-    """A server of release 0.4.0 handles as many events as the request has ids."""
-    has_ids, events = [], _Call.events
-
-    def listed_events(call: _Call) -> Iterator[int]:
-        has_ids.append(bool(call.request.ids))
-        return events(call) if call.request.ids else iter(())
-
-    monkeypatch.setattr(_Call, "events", listed_events)
-    with simulate(Ids, name="ids") as sim:
-        run = sim.client().run("numbers", range(100), "ids.update", returns=str)
-        assert results(run) == [[outcome.id] for outcome in run.outcomes()]
-        assert dict(run.stream.states(returns=int)) == {("mod", 0): 2450, ("mod", 1): 2500}
-    assert 0 < has_ids.count(False) <= 4 < has_ids.count(True)
 
 
 def test_retries_and_timeout_apply_to_each_event() -> None:

@@ -204,7 +204,7 @@ def check_waiting_count(supervisor: Supervisor) -> None:
         query = "SELECT job, stage, owner FROM palm_stream_stages JOIN palm_jobs ON job = id WHERE shape = 'timers'"
         for job, stage, owner in tx.execute(query):
             rows = StateTable(job, RecordKind.AGENDA - stage).page(tx, 10_000, until=NO_TIMER - 1)
-            assert load_waiting(tx, job, stage, owner).events == sum(bool(value) for _, _, value in rows)
+            assert load_waiting(tx, job, stage, owner) == sum(bool(value) for _, _, value in rows)
 
 
 def check_round(supervisor: Supervisor, topic: Topic, judge: Judge) -> None:

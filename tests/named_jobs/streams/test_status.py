@@ -6,8 +6,11 @@ from math import inf
 import pytest
 
 from palm import Window, WindowedServer
+from palm.named_jobs.job_records import JobRecords
+from palm.named_jobs.records import pack
 from palm.named_jobs.status import JobStatus
-from palm.named_jobs.streams import waiting_count
+from palm.named_jobs.stored_records import RecordKind, WaitingRecord
+from palm.named_jobs.streams.tables import StateTable
 from palm.testing import Simulation, simulate
 from tests.support.behind_stream import LATE_S, START, Seconds, Sorter
 
@@ -97,24 +100,36 @@ def test_owner_is_the_process_that_has_taken_over():
         assert status_in(sim).owner.client == "client-1"
 
 
-def test_waiting_events_are_not_scanned_unless_an_older_release_has_claimed_the_job(monkeypatch):
-    class SortsAll(Sorter):
-        late = inf
+class SortsAll(Sorter):
+    late = inf
 
-    monkeypatch.setattr(waiting_count, "MAX_SCANNED_ROWS", 10)
+
+def test_waiting_events_are_not_scanned_when_a_job_is_shown_or_taken_over(monkeypatch):
     with simulate(SortsAll, name="sorter") as sim:
         start(sim, 50, "sorter.keep")
+        monkeypatch.delattr(StateTable, "count_filled")
         [stage] = status_in(sim).stages
         assert (stage.watermark, stage.waiting, stage.is_waiting_exact) == (None, 50, True)
 
-        with sim.journal.transaction() as tx:
-            tx.execute("UPDATE palm_jobs SET owner = 'older'")
-        owner, [stage] = status_in(sim)
-        assert (owner, stage.waiting, stage.is_waiting_exact) == (None, 10, False)
+        sim.freeze("sorter[0]", 10)  # the new owner cannot create its stages yet
+        start(sim, 60, "sorter.keep")
+        assert status_in(sim).stages[0].waiting == 50
+        sim.run(60)
+        assert status_in(sim).stages[0].waiting == 60
 
+
+@pytest.mark.parametrize("stored", [None, pack(WaitingRecord("an earlier owner", 7))], ids=["missing", "stale"])
+def test_agenda_that_was_stored_without_a_valid_count_is_counted(stored):
+    with simulate(SortsAll, name="sorter") as sim:
         start(sim, 50, "sorter.keep")
-        [stage] = status_in(sim).stages
-        assert (stage.waiting, stage.is_waiting_exact) == (50, True)
+        with sim.journal.transaction() as tx:
+            [(job,)] = tx.execute("UPDATE palm_jobs SET owner = 'counts nothing' RETURNING id")
+            JobRecords(job, RecordKind.WAITING_EVENTS).put(tx, stored)
+        owner, [stage] = status_in(sim)
+        assert (owner, stage.waiting, stage.is_waiting_exact) == (None, 50, True)
+
+        start(sim, 60, "sorter.keep")
+        assert status_in(sim).stages[0].waiting == 60
 
 
 @pytest.mark.parametrize(("server", "function"), [(Sorter, "keep"), (Minutes, "newest")])

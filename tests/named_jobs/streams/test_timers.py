@@ -1,4 +1,4 @@
-"""A `TimedServer`'s behaviour with real time, endless timers and other releases. Its order has a model of its own."""
+"""A `TimedServer`'s behaviour with real time, endless timers and deploys. Its order has a model of its own."""
 
 import asyncio
 import json
@@ -8,10 +8,9 @@ import pytest
 
 import palm
 from palm import KeyedServer, TimedServer, Window, WindowedServer
-from palm.errors import BadRequest, JobChanged, PalmError
+from palm.errors import BadRequest, JobChanged
 from palm.named_jobs.streams import sender
 from palm.testing import Simulation, simulate
-from palm.wire.streams import StreamRequest, encode_request
 
 
 class Alarms(TimedServer):
@@ -294,11 +293,6 @@ def test_instance_that_is_still_keyed_fails_no_event(is_upgraded):
                 client.run("job", source, "alarms.set")
             sim.run(100)
         assert results(client.run("job", source, "alarms.set")) == [[str(n), n + 10] for n in range(10)]
-
-
-def test_older_client_is_refused_before_it_reads():
-    with simulate(Alarms) as sim, pytest.raises(PalmError, match=r"release 0\.7\.0 or later"):
-        sim.client().call("alarms.set", encode_request(StreamRequest("describe")))
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ import pytest
 
 import palm
 from palm import MessageFailed, RegisteredServer
+from palm.core.release import RELEASE
 from palm.errors import BadRequest, HarnessError
 from palm.testing import Simulation, WeakTestWarning, explore
 from palm.testing.explorer.exploration import MIN_RUNS
@@ -296,6 +297,15 @@ def test_wrong_options_are_refused() -> None:
         explore(budget_s=0)
     with pytest.raises(BadRequest, match="is not a valid replay token"):
         Plan.parse("0/explode")
+
+
+@pytest.mark.parametrize("token", ["0", "0/kill-after:store:1", "0/kill-after:store:1@AEEA", "0/v0.1.0", "0/v99.0.0"])
+def test_token_of_another_release_is_refused_before_any_run(token: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PALM_REPLAY", token)
+    runs: list[Simulation] = []
+    with pytest.raises(BadRequest, match=f"a different run in PALM {RELEASE}: run the test without the token"):
+        explore(lambda sim: runs.append(sim))()
+    assert not runs
 
 
 def test_plan_round_trips_through_text() -> None:

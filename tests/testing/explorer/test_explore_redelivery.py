@@ -12,6 +12,7 @@ import pytest
 import palm
 from palm.sim.user_code import direct_writes
 from palm.testing import Simulation, explore
+from palm.testing.explorer.replay_token import token_for
 from palm.testing.explorer.session import Session
 from palm.testing.injection.injector import Injector, Limits
 from palm.testing.injection.plan import Plan
@@ -62,7 +63,7 @@ class Depot(palm.RegisteredServer):
 def session(monkeypatch):
     monkeypatch.setenv("DB", "")
     monkeypatch.setattr(Session, "current", Session())
-    Session.current.replay = AFTER_FIRST_WRITE
+    Session.current.replay = token_for(Plan.parse(AFTER_FIRST_WRITE))
     return Session.current
 
 
@@ -92,7 +93,7 @@ def test_correct_task_is_excused_and_counted(session, function):
 
 
 def test_async_test_is_held_in_its_sleep(session):
-    session.replay = "0/kill-after:sqlite:2"
+    session.replay = token_for(Plan.parse("0/kill-after:sqlite:2"))
 
     @explore
     async def test(sim):

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from palm.cli.check.only_option import recover_target
 from palm.cli.check.report import Presentation
 from palm.cli.main import make_parser
 from palm.testing.server_check.checker import ServerReport
@@ -94,16 +93,7 @@ def test_unknown_function_is_refused(check, tmp_path):
 
 
 def parse(*arguments) -> Namespace:
-    args = make_parser(["check"]).parse_args(["check", *arguments])
-    recover_target(args)
-    return args
-
-
-@pytest.mark.parametrize("flag", ["--only-required"[:length] for length in range(3, 9)])
-@pytest.mark.parametrize("line", ["FLAG hall", "hall FLAG", "FLAG --json hall", "--json FLAG hall --strict"])
-def test_abbreviation_of_only_required_keeps_its_meaning(flag, line):
-    args = parse(*line.replace("FLAG", flag).split())
-    assert (args.target, args.only, args.only_required) == ("hall", [], True)
+    return make_parser(["check"]).parse_args(["check", *arguments])
 
 
 @pytest.mark.parametrize(

@@ -256,7 +256,7 @@ def test_patched(monkeypatch):
     ], found
     assert "all writes were rolled back in POST /nested, POST /preview, POST /refuse." in found.output, found
     assert found.summary.endswith("Checked 1 of 2 endpoints that wrote.")
-    # A suite with only one of these keeps the exit status that it had in 0.12.0.
+    # A suite with only one of these passes if its request was refused, or rolled back to a savepoint.
     assert [check(tmp_path, f"-k {name}").status for name in ("nested", "refuse", "preview")] == [0, 0, 1]
 
 

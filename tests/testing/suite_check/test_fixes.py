@@ -187,12 +187,12 @@ def test_take(path):
 """
 
 
-def test_ids_name_the_callers_of_a_repository_and_those_of_0_12_still_accept(tmp_path):
+def test_ids_name_the_callers_of_a_repository(tmp_path):
     first = check(tmp_path, "--palm-accept shop.add:stock:race", shop=SHOP + REPOSITORY, test_shop=REPOSITORY_TESTS)
-    second = check(tmp_path, "--palm-accept shop.load+shop.save:stock:race --palm-accept sqlite:locked:new-500")
 
     ids = re.findall(r"--palm-accept (\S+)", first.output)
     assert ids == ["shop.double:stock:race", "shop.locked:database-locked:new-500"], first
+    second = check(tmp_path, " ".join(f"--palm-accept {id}" for id in ["shop.add:stock:race", *ids]))
     assert second.status == 0, second
 
 

@@ -35,7 +35,7 @@ def test_the_race_is_reported_as_shown_and_its_fix_passes(tmp_path: Path) -> Non
     output = command(tmp_path, "pytest --palm-budget 1").stdout
     assert "1 failed, 1 passed" in output
     report = re.sub(r" \(`.*?`\)", "", output)
-    assert [line for line in shown.splitlines() if line.removesuffix(".") not in report] == []
+    assert [line for line in shown.splitlines() if line.rstrip(".") not in report] == []
     (tmp_path / "jars.py").write_text(app.replace('%s", [name]', '%s FOR UPDATE", [name]'))
     assert "2 passed" in command(tmp_path, "pytest --palm-budget 1").stdout
 

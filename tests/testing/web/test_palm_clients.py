@@ -99,7 +99,7 @@ def test_a_client_from_an_import_is_simulated_with_its_options(sim):
         web.get("/slow")
     assert web.post("/tasks").json() == [7]
     assert web.post("/prices").json() == [7, 7]
-    assert not isinstance(on_import._palm_core.world, SimWorld) and not on_import._palm_core.is_connected
+    assert not isinstance(on_import._core.world, SimWorld) and not on_import._core.is_connected
 
 
 def test_a_restarted_process_gets_a_new_client_that_its_lifespan_closes(sim):

@@ -18,8 +18,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.testing import Simulation, explore
-from palm.testing.injection.plan import Plan
-from tests.support.users_project import command
+from palm.testing.explorer.replay_token import plan_of
+from tests.support.users_project import ROOT, command
 from tests.testing.web.applications import bank, charge, create_fastapi, create_flask
 
 pytestmark = pytest.mark.filterwarnings("ignore::palm.testing.WeakTestWarning")
@@ -344,7 +344,7 @@ def test_another_process_is_tried_first_and_is_reported_and_replayed(monkeypatch
     report = report_of(test)
     assert "`GET /price` went to another process, `web[1]` instead of `web[0]`" in report
     token = re.search(r"PALM_REPLAY=(\S+)", report)[1]
-    assert str(Plan.parse(token)) == token == "0/reroute-before:request:1:skip1"
+    assert str(plan_of(token)) == "0/reroute-before:request:1:skip1"
     monkeypatch.setenv("PALM_REPLAY", token)
     assert report_of(test) == report
 
@@ -459,14 +459,13 @@ def test_a_file_that_is_rewritten_in_place_can_be_empty_when_it_is_read_back(is_
         assert "read export.txt" in report_of(test)
 
 
-@pytest.mark.parametrize(("realistic", "expected"), [(True, ["read export.txt"]), (False, [])])
-def test_a_read_is_a_step_only_with_the_option_and_if_the_run_has_changed_the_file(sim, tmp_path, realistic, expected):
-    template = tmp_path / "template.txt"
-    template.write_text("header")
+@pytest.mark.parametrize("realistic", [True, False])
+def test_a_read_is_a_step_only_with_the_option_and_if_the_run_has_changed_the_file(sim, realistic):
     app = exporter(sim.folder)
-    app.after_request(lambda response: template.read_text() and response)
+    app.after_request(lambda response: (ROOT / "README.md").read_bytes() and response)
     assert sim.serve_web(app, realistic=realistic).client().get("/ann").text == "rows"
-    assert [step.description for step in sim.timeline.steps if step.kind == "file" and not step.writes] == expected
+    reads = [step.description for step in sim.timeline.steps if step.kind == "file" and not step.writes]
+    assert reads == ["read export.txt"] * realistic
 
 
 # -- the order of the search ------------------------------------------------------------------------------------------

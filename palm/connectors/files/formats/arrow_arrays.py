@@ -22,7 +22,16 @@ from uuid import UUID
 import pyarrow.compute
 
 from palm.connectors.files.formats.arrow_columns import KIND_OF_CLASS, TYPE_OF_KIND, ArrowField, ArrowType, text_mark_of
-from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, is_printed_float, typed_column, typed_value
+from palm.connectors.files.formats.clock_ticks import TooPrecise, to_ticks
+from palm.named_jobs.row_values import (
+    NANOSECONDS,
+    as_text,
+    encode_exactly,
+    fits_float,
+    is_printed_float,
+    typed_column,
+    typed_value,
+)
 from palm.payloads.column_types import ColumnType, kind_of, map_members, map_of
 
 Converter = Callable[[Any], Any]
@@ -123,7 +132,7 @@ def _as_json_texts(values: list[Any], column_type: ColumnType) -> list[str | Non
 def _with_stored_text(column_type: ColumnType, arrow_type: ArrowType) -> ColumnType:
     """Return the type with text in place of the decimals and durations that the earlier files have as text.
 
-    A function may have formatted them, and release 0.10.0 took pandas' negative durations for text.
+    A function may have formatted them. Releases up to 0.16.0 also wrote some durations as text.
     """
     if pyarrow.types.is_string(arrow_type) and kind_of(column_type) in ("decimal", "duration"):
         return "string"
@@ -179,8 +188,14 @@ def _scalar_converter(arrow_type: ArrowType, as_float: Converter) -> Converter:
         return partial(_as_decimal, arrow_type)
     if pyarrow.types.is_timestamp(arrow_type):
         return partial(_as_timestamp, arrow_type)
+    if arrow_type == pyarrow.time64("ns"):
+        return partial(to_ticks, kind="time64")
+    if arrow_type == pyarrow.duration("ns"):
+        return partial(to_ticks, kind="duration")
     if pyarrow.types.is_time(arrow_type):
         return _as_time
+    if arrow_type == TYPE_OF_KIND["duration"]:
+        return partial(_in_microseconds, timedelta)
     if arrow_type == pyarrow.string():
         return lambda value: str(_checked(value, str, UUID))
     if arrow_type == TYPE_OF_KIND["uuid"]:
@@ -246,9 +261,15 @@ def _as_timestamp(arrow_type: ArrowType, value: Any) -> Any:
 
 
 def _as_time(value: Any) -> Any:
-    if zone := _checked(value, time).tzinfo:  # Arrow's times of day have none
+    if zone := _in_microseconds(time, value).tzinfo:  # Arrow's times of day have none
         raise ValueError(f"{zone!r:.60} has another type")
     return value
+
+
+def _in_microseconds(cls: type, value: Any) -> Any:
+    if isinstance(value, str) and NANOSECONDS.search(value):
+        raise TooPrecise(f"{value!r:.60} has nanoseconds")
+    return _checked(value, cls)
 
 
 def _checked(value: Any, *classes: type) -> Any:

@@ -101,13 +101,6 @@ def with_milliseconds(arrow_type: ArrowType) -> ArrowType:
     return _with_members(arrow_type, lambda member: with_milliseconds(member.type))
 
 
-def with_microsecond_times(arrow_type: ArrowType) -> ArrowType:
-    """Give times of day the precision of Python's."""
-    if arrow_type == pyarrow.time64("ns"):
-        return pyarrow.time64("us")
-    return _with_members(arrow_type, lambda member: with_microsecond_times(member.type))
-
-
 def with_wide_indexes(arrow_type: ArrowType) -> ArrowType:
     """Give dictionaries room for the values of other tables."""
     if pyarrow.types.is_dictionary(arrow_type) and arrow_type.index_type.bit_width < 32:

@@ -27,6 +27,7 @@ from palm.connectors.files.formats.arrow_columns import (
     ArrowField,
     ArrowType,
 )
+from palm.connectors.files.formats.clock_ticks import CLOCK_KINDS, to_ticks
 from palm.named_jobs.row_values import count_decimals, typed_column
 from palm.payloads.column_types import MIXED, ColumnType, common_type, kind_of, map_members
 
@@ -34,7 +35,8 @@ _MAX_DIGITS = 76
 """The digits of a decimal that Parquet can hold."""
 
 _USUAL_SCALE = 18
-_MAX_DURATION = timedelta(microseconds=2**63 - 1)
+_MAX_DURATIONS = {"us": timedelta(microseconds=2**63 - 1), "ns": timedelta(microseconds=2**63 // 1000)}
+"""The longest duration that a column of each unit can hold."""
 
 _ITEMS = ""
 """The name of the member that holds the items of lists or maps."""
@@ -59,6 +61,9 @@ class ColumnSurvey:
         self._scale = 0
         self._largest_integer = 0
         self._zone_flags: set[bool] = set()
+        self._clock_unit = "us"
+        """The unit that the times of day or the durations need."""
+        self._longest_duration = timedelta()
         self._members: dict[str, ColumnSurvey] = {}
         """The fields of structs, or `_ITEMS`."""
         self._key_sets: set[frozenset[str]] = set()
@@ -101,8 +106,10 @@ class ColumnSurvey:
                 self._zone_flags |= zone_flags(values)
             case "time64" if any(value.tzinfo for value in values):
                 return MIXED
-            case "duration" if max(map(abs, values)) > _MAX_DURATION:
-                return MIXED
+            case "duration":
+                self._longest_duration = max(self._longest_duration, max(map(abs, values)))
+            case "string" if kind_of(self._column_type) in CLOCK_KINDS:
+                return self._add_clock_texts(kind_of(self._column_type), values)
             case "list":
                 self._add_to_member(_ITEMS, list(chain.from_iterable(values)), _item_type(self._column_type))
             case "struct" if members := map_members(self._column_type):
@@ -134,6 +141,16 @@ class ColumnSurvey:
         except ValueError:
             return "string" if kind == "string" else MIXED
         return "timestamp"
+
+    def _add_clock_texts(self, kind: str, texts: list[str]) -> str:
+        """Include times of day or durations that have remained text, as those with nanoseconds do."""
+        try:
+            for text in texts:
+                to_ticks(text, kind)
+        except ValueError:
+            return "string"
+        self._clock_unit = "ns"
+        return kind
 
     def _add_maps(self, maps: list[dict[str, Any]], key_type: ColumnType, item_type: ColumnType) -> str:
         self._add_to_member(_ITEMS, [item for value in maps for item in value.values()], item_type)
@@ -167,6 +184,12 @@ class ColumnSurvey:
         [kind] = kinds
         if kind == "timestamp":
             return self._timestamp_type(is_final)
+        if kind == "time64":
+            return pyarrow.time64(self._clock_unit)
+        if kind == "duration":
+            if self._longest_duration > _MAX_DURATIONS[self._clock_unit]:
+                raise NoCommonType
+            return pyarrow.duration(self._clock_unit)
         if kind == "list":
             return pyarrow.list_(self._member_type(_ITEMS, _item_type(self._column_type), is_final, keeps_keys))
         if kind == "map" and (members := map_members(self._column_type)):

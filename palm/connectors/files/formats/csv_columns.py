@@ -11,9 +11,10 @@ from collections import deque
 from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
+from enum import Enum
 from itertools import chain, compress
 from types import GenericAlias
-from typing import Any, Callable, NamedTuple, Sequence
+from typing import Any, Callable, NamedTuple, Sequence, get_args
 
 import msgspec
 
@@ -65,6 +66,7 @@ class ColumnConverter:
         self._nulls = ("", *options.nulls)
         self._stripped_nulls = set(map(str.strip, options.nulls))
         self._checked_texts = [index for index, parser in enumerate(self.parsers) if parser.is_checked_text]
+        self._enums = [index for index in self._checked_texts if self.parsers[index].is_enum]
         inside = rf"[^{re.escape(delimiter)} \r\n]"
         self._quoted_null = re.compile(rf'"(?<!{inside}")(?:{"|".join(map(re.escape, self._nulls))})"(?!{inside})')
 
@@ -90,6 +92,19 @@ class ColumnConverter:
             self._check_texts(cells, columns)
         return columns
 
+    def find_nonmembers(self, columns: list[Column]) -> set[int]:
+        """Return the indexes of the rows in which `convert` has left a text that is not a value of its enum."""
+        indexes: set[int] = set()
+        for index in self._enums:
+            texts = columns[index].values
+            if others := {text for text in set(texts) if not self.parsers[index].is_own_value(text)}:
+                indexes.update(row for row, text in enumerate(texts) if text in others)
+        return indexes
+
+    def with_members(self, values: list[Any]) -> list[Any]:
+        """Convert the texts of a converted row to members of their enums. Raises ValueError if one has none."""
+        return [self.parsers[at].parse_cell(value) if at in self._enums else value for at, value in enumerate(values)]
+
     def find_words(self, cells: list[Any]) -> set[int]:
         """Return the indexes of the rows that have a word, such as "n/a", in a column of numbers."""
         indexes: set[int] = set()
@@ -110,17 +125,16 @@ class ColumnConverter:
     def _check_texts(self, cells: list[Any], columns: list[Column]) -> None:
         """Raise ValueError if a text does not fit its class in `types=`, such as an enum.
 
-        Earlier releases check this only in a row with a missing value or an unusual number. Other rows must keep
-        reaching the function.
+        Only rows with a missing value or an unusual number are checked here, because the checksums in journals depend
+        on that. `find_nonmembers` covers the enums in the other rows.
         """
         has_nulls = not self._stripped_nulls.isdisjoint(map(str.strip, chain.from_iterable(cells)))
         numbers = [column for column, parser in zip(columns, self.parsers, strict=True) if parser.number_class]
         if all(map(all, cells)) and not has_nulls and all(column.cls for column in numbers):
             return
         for index in self._checked_texts:
-            texts = list(dict.fromkeys(columns[index].values))
-            if msgspec.to_builtins(list(map(self.parsers[index].parse_cell, texts))) != texts:
-                raise ValueError("the class changes a text")
+            if not all(map(self.parsers[index].is_own_value, dict.fromkeys(columns[index].values))):
+                raise ValueError("the class rejects or changes a text")
 
 
 class ColumnParser:
@@ -132,6 +146,7 @@ class ColumnParser:
         depends_on_quotes: Whether one of those is a value if it has quotes.
         number_class: The class to which msgspec converts a column of numbers or booleans, if it can.
         is_checked_text: Whether the cells stay text, for which `types=` has a class other than `str`.
+        is_enum: Whether that class is an enum, or a union with one.
     """
 
     def __init__(self, name: str, field: Field, options: ReadOptions, spellings: Callable[[], Spellings]) -> None:
@@ -143,6 +158,7 @@ class ColumnParser:
         parser = CellParser(name, field, cls, options.decimal, options.date_format, options.nulls, spellings)
         self.parse_cell = parser.parse
         self.is_checked_text = self._stays_text and cls not in (None, str)
+        self.is_enum = any(isinstance(part, type) and issubclass(part, Enum) for part in (cls, *get_args(cls)))
         self.nulls = set(options.nulls)
         if field.is_nullable or not is_text_field(field):
             self.nulls.add("")
@@ -151,6 +167,13 @@ class ColumnParser:
         number_class = classes.get(self._kind)
         self.number_class = number_class if cls in (None, number_class) else None
         self._shortcut = self._choose_shortcut(field)
+
+    def is_own_value(self, text: str | None) -> bool:
+        """Whether the column's class accepts a text, and leaves it unchanged."""
+        try:
+            return bool(msgspec.to_builtins(self.parse_cell(text)) == text)
+        except ValueError:
+            return False
 
     def find_filled(self, cells: Sequence[str]) -> Sequence[object] | None:
         """Return a value for each cell that is false if it is one of `nulls`, or None if no cell is."""

@@ -89,6 +89,7 @@ class CsvRows:
         decisions: The conclusions so far, which other readers of the file may share.
         line_chars: The mean length of the file's first lines.
         may_survey: Whether `read` may make a pass through the file. Otherwise it raises SurveyNeeded.
+        unchecked_rows: The rows of the last block that an enum has rejected or changed, in their earlier form, by line.
     """
 
     def __init__(
@@ -136,6 +137,7 @@ class CsvRows:
             )
         )
         self.may_survey = True
+        self.unchecked_rows: dict[int, bytes] = {}
         self.decisions = decisions or FileDecisions()
         if options.quoting is not None or self.delimiter != "\t":
             self.decisions.quoting = options.quoting is not False
@@ -169,6 +171,8 @@ class CsvRows:
                 cells = cells or [*zip(*self._split_whole_lines(_lines_of(text)), strict=True)]
                 if cells and self._record_class:
                     columns = self._convert_columns(cells, partial(_lines_of, text))
+                    if self._converter.find_nonmembers(columns):
+                        raise ValueError("an enum rejects or changes a text")
                     values, classes = [column.values for column in columns], [column.cls for column in columns]
                     self.text.line_number += (count := len(values[0]))
                     self._find_header(self.text.last_line_numbers(count), cells)
@@ -179,9 +183,10 @@ class CsvRows:
         return self._block_of(lines, max(len(lines), _BLOCK_ROWS))
 
     def _block_of(self, lines: list[str], count: int) -> Block:
+        self.unchecked_rows = {}
         line_numbers = self.text.last_line_numbers(len(lines))
         if columns := self._split_plainly("".join(lines), len(lines)):
-            if payloads := self._convert_plainly(columns, lines):
+            if payloads := self._convert_plainly(line_numbers, columns, lines):
                 self._find_header(line_numbers, columns)
                 return Block(line_numbers, payloads)
             return self._convert_around_words(line_numbers, columns, lines)
@@ -274,7 +279,7 @@ class CsvRows:
     def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
         """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
         cells = [] if Unreadable in map(type, rows) else [*zip(*rows, strict=True)]
-        if payloads := self._convert_plainly(cells, texts):
+        if payloads := self._convert_plainly(numbers, cells, texts):
             self._find_header(numbers, cells)
             return dict(zip(numbers, payloads, strict=True))
         return self._convert_in_parts(numbers, rows, texts)
@@ -322,15 +327,26 @@ class CsvRows:
         except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
             return self.text.unreadable(number, text, str(error))
 
-    def _convert_plainly(self, cells: list[Any], texts: list[str]) -> list[bytes] | None:
+    def _convert_plainly(
+        self, numbers: Sequence[int], cells: list[Any], texts: list[str]
+    ) -> list[bytes | Unreadable] | None:
         """Encode rows, given the cells of each column. Returns None if some row needs `_convert_carefully`."""
         if not cells or self._record_class is None:
             return None
         try:
-            values = [column.values for column in self._convert_columns(cells, lambda: texts)]
-            return _encode_lines(map(self._record_class, *values)).splitlines()
+            columns = self._convert_columns(cells, lambda: texts)
+            payloads = _encode_lines(map(self._record_class, *(column.values for column in columns))).splitlines()
         except ValueError:
             return None
+        records: list[bytes | Unreadable] = [*payloads]
+        for index in self._converter.find_nonmembers(columns):
+            self.unchecked_rows[numbers[index]] = payloads[index]
+            try:
+                values = self._converter.with_members([column.values[index] for column in columns])
+                records[index] = msgspec.json.encode(self._record_class(*values))
+            except ValueError as error:
+                records[index] = self.text.unreadable(numbers[index], texts[index], str(error))
+        return records
 
     def _convert_columns(self, cells: list[Any], row_texts: Callable[[], list[str]]) -> list[Column]:
         return self._converter.convert(cells, row_texts if self.decisions.quoting else list)

@@ -6,7 +6,7 @@ import math
 import re
 from decimal import Decimal
 from functools import cached_property
-from typing import Any, BinaryIO, Callable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -15,7 +15,6 @@ from palm.connectors.files.formats.csv_writer import Rows
 from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.errors import BadRequest
-from palm.named_jobs.frame_warnings import TRUNCATED_TIMES, Finding
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import decode_result, typed_value
 from palm.named_jobs.unreadable import Unreadable
@@ -43,6 +42,10 @@ _KINDS = {
 }  # fmt: skip
 """The column type for the name of an Arrow type without its size."""
 
+_NANOSECOND_TIME = re.compile(rb'("\d\d:\d\d:\d\d)(?:\.000000|(\.\d{6}))\d{3}"')
+"""Matches a time of day in JSON. The groups have the text that Python writes for its microseconds."""
+
+_decode_cells = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode_json = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
 
 
@@ -55,6 +58,7 @@ class ParquetRows:
         types: The types of the file's columns.
         row_count: The number of the file's rows.
         expected_stop_row: The row before which reading will probably stop. Later rows are not downloaded ahead.
+        nanosecond_times: The columns with times of day in nanoseconds that the function does not declare as `str`.
     """
 
     def __init__(
@@ -81,6 +85,7 @@ class ParquetRows:
         self._recent_end = 0
         self._columns = _Columns(self._file.schema, job_types.payload)
         self.types = self._columns.types | dict.fromkeys(self._file.untyped_columns)
+        self.nanosecond_times = self._columns.nanosecond_times
         self._records: Iterator[bytes | Unreadable] | None = None
         self._chunks: Any = None
 
@@ -102,7 +107,7 @@ class ParquetRows:
         from palm.connectors.files.formats.parquet_chunks import ParquetChunks  # imports pyarrow
 
         if self._chunks is None:
-            # Functions that take bytes may rely on chunks being as small as when they were measured as JSON.
+            # For a function that takes bytes, chunks are measured as JSON. Stored jobs depend on where they end.
             as_json = not self._job_types.takes_tables()
             batches = self._batches(self._batch_rows(chunk_rows, size_bytes))
             self._chunks = ParquetChunks(batches, as_json=as_json)
@@ -113,8 +118,18 @@ class ParquetRows:
         if table is None:
             return None
         self._next_row += len(table)
-        # This changes the size, so it follows the choice of the chunk's end, on which all releases must agree.
+        # This changes the size, so it follows the choice of the chunk's end, on which stored jobs depend.
         return self._file.without_provisional_types(table)
+
+    def without_nanoseconds(self, record: bytes | Unreadable) -> bytes:
+        """Return a row's JSON with only the microseconds of `nanosecond_times`, as stored checksums have it."""
+        payload = record.raw if isinstance(record, Unreadable) else record
+        if not _NANOSECOND_TIME.search(payload):
+            return payload
+        cells = _decode_cells(payload)
+        for name in self.nanosecond_times:
+            cells[name] = msgspec.Raw(_NANOSECOND_TIME.sub(rb'\1\2"', bytes(cells[name])))
+        return _encode_json(cells)
 
     def gives_wide_tables(self) -> bool:
         return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
@@ -136,26 +151,14 @@ class ParquetRows:
                 del self._recent[0]
             self._recent.append(batch)
             self._recent_end = self._next_row + len(batch)
-            truncated = self._truncate_times(batch)
-            columns = _cells_by_name(truncated)
-            for record in self._encode_together(truncated, columns) or self._encode_each(truncated, columns):
+            columns = _cells_by_name(batch)
+            records: Iterable[bytes | Unreadable]
+            records = self._encode_together(batch, columns) or self._encode_each(batch, columns)
+            if self._chunk and self.nanosecond_times:  # these sizes decide where the chunks of a stored range end
+                records = map(self.without_nanoseconds, records)
+            for record in records:
                 self._next_row += 1
                 yield record
-
-    def _truncate_times(self, batch: Any) -> Any:
-        """Drop the nanoseconds of times of day, with a warning, unless the function declares them as `str`.
-
-        Programs written for 0.10.0 rely on receiving microseconds from Parquet, also in `dict` rows.
-        """
-        from palm.connectors.files.formats.arrow_columns import with_microsecond_times  # imports pyarrow
-
-        for index, name in self._columns.truncated_times.items():
-            column = batch.column(index)
-            truncated = column.cast(with_microsecond_times(column.type), safe=False)
-            if truncated.cast(column.type) != column:
-                self._job_types.frames.report([Finding(TRUNCATED_TIMES, self._name, name)])
-                batch = batch.set_column(index, name, truncated)
-        return batch
 
     @cached_property
     def _record_class(self) -> Callable[..., Any] | None:
@@ -213,14 +216,13 @@ class _Columns:
 
         self.types: dict[str, ColumnType] = {}
         self._nested: dict[str, ColumnType] = {}
-        self.truncated_times: dict[int, str] = {}
-        """The names of the columns in nanoseconds that the function does not declare as `str`, by their index."""
-        for index, field in enumerate(schema):
+        self.nanosecond_times: list[str] = []
+        for field in schema:
             has_maps = "map<" in str(field.type)
             has_nanoseconds = "time64[ns]" in str(field.type)
             hint = (hinted_fields() or {}).get(field.name) if has_maps or has_nanoseconds else None
             if has_nanoseconds and not _takes_times_as_text(hint):
-                self.truncated_times[index] = field.name
+                self.nanosecond_times.append(field.name)
             self.types[field.name] = _column_type(field.type, hint.type if hint else None)
             if is_json_text(field):
                 self.types[field.name] = "json[text]"
@@ -319,13 +321,15 @@ def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Row
     The job's `result_types` identify such columns.
     """
     parquet = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False)
+    from palm.connectors.files.formats.parquet_cells import written_rows  # imports pyarrow
+
     columns, results = _Columns(parquet.schema_arrow, dict), result_types if isinstance(result_types, dict) else {}
     dicts = {name: results[name] for name in columns.types if kind_of(results.get(name)) == "json"}
     texts = {name for name in dicts if columns.types[name] == "string"}
     structs = {name for name in dicts if map_members(dicts[name]) and isinstance(columns.types[name], dict)}
     types = columns.types | {name: dicts[name] for name in texts | structs}
     for batch in parquet.iter_batches(_BATCH_ROWS, use_threads=False):
-        rows = [_spell_out_floats(columns.with_objects(row)) for row in batch.to_pylist()]
+        rows = [_spell_out_floats(columns.with_objects(row)) for row in written_rows(batch)]
         for row in rows:
             row.update((name, typed_value(row[name], "json[text]")) for name in texts)
             row.update((name, _without_nulls(row[name])) for name in structs if row[name])

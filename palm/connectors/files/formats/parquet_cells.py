@@ -50,6 +50,15 @@ def exact_rows(batch: Any) -> list[dict[str, Any]]:
     return rows
 
 
+def written_rows(batch: Any) -> list[dict[str, Any]]:
+    """Like `to_pylist`, but times of day and durations with nanoseconds are text, with or without pandas."""
+    columns = {}
+    for name, column in zip(batch.schema.names, batch.columns, strict=True):
+        has_nanoseconds = "time64[ns]" in str(column.type) or "duration[ns]" in str(column.type)
+        columns[name] = list(map(_exact_cell, column)) if has_nanoseconds else column.to_pylist()
+    return [{name: cells[index] for name, cells in columns.items()} for index in range(len(batch))]
+
+
 def exact_cells(column: Any) -> Any:
     """Like `to_pylist`, but a time that would lose its nanoseconds is text, and one whose offset JSON would round to
     minutes is in UTC.
@@ -105,9 +114,20 @@ def _exact_cell(scalar: Any) -> Any:
         return list(map(_exact_cell, scalar.values))
     if arrow_type == pyarrow.time64("ns") and scalar.value % 1000:
         return scalar.cast("string").as_py()
+    if arrow_type == pyarrow.duration("ns") and scalar.value % 1000:
+        return _duration_text(scalar.value)
     if types.is_timestamp(arrow_type) and arrow_type.tz:
         return _with_writable_offset(scalar.as_py())
     return scalar.as_py()
+
+
+def _duration_text(ticks: int) -> str:
+    """Write nanoseconds as pandas does, with a sign only for the days."""
+    seconds, nanoseconds = divmod(ticks, 10**9)
+    minutes, seconds = divmod(seconds, 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    return f"P{days}DT{hours}H{minutes}M{seconds}.{nanoseconds:09}".rstrip("0") + "S"
 
 
 def _with_writable_offset(moment: Any) -> Any:

@@ -36,7 +36,7 @@ def open_parquet(request: OpenRequest) -> Reader:
 
 
 def has_gzip_suffix(name: str) -> bool:
-    """Whether a name ends like `.parquet.gzip`, which releases up to 0.14.0 take for an unknown suffix."""
+    """Whether a name ends like `.parquet.gzip`, so that `is_read_as_parquet` decides the file's format."""
     return name.lower().endswith((".parquet.gzip", ".pq.gzip"))
 
 

@@ -15,6 +15,7 @@ import pyarrow.parquet
 from palm.connectors.files.formats.arrow_arrays import TooManyPlaces, to_array
 from palm.connectors.files.formats.arrow_columns import ZONE_UNKNOWN, completed, with_floats_of, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
+from palm.connectors.files.formats.clock_ticks import TooPrecise
 from palm.connectors.files.formats.column_survey import ColumnSurvey
 from palm.connectors.files.formats.csv_writer import Rows
 from palm.connectors.files.formats.empty_columns import is_provisional
@@ -331,6 +332,8 @@ def table_of(
 
 
 def _remedy_for(error: ValueError, *, has_hint: bool) -> str:
+    if isinstance(error, TooPrecise):
+        return "round it in the function, or declare the field as str"
     declare = "declare a type for all its values in the function's return hint"
     if not isinstance(error, TooManyPlaces):
         return declare

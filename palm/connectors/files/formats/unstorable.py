@@ -13,21 +13,21 @@ from typing import Any, Callable, Container, Iterator
 
 import msgspec
 
+from palm.connectors.files.formats.clock_ticks import CLOCK_KINDS, TooPrecise, to_ticks
 from palm.connectors.files.formats.line_batches import columns_decoder, decode_typed_rows
 from palm.errors import ResultRejected
-from palm.named_jobs.row_values import NANOSECONDS, typed_value
+from palm.named_jobs.row_values import typed_value
 from palm.payloads.column_types import ColumnType, kind_of, map_members, scalars_in
+
+_LONG_DURATION = re.compile(rb"P\d{9}")
+_PRECISE_DURATION = re.compile(rb"\.\d{7,}+S")  # a pattern with two beginnings would be far slower than two searches
 
 _SEARCHES: dict[str, Callable[[bytes], object]] = {
     "decimal": lambda text: b"NaN" in text or b"Infinity" in text,
-    "duration": re.compile(rb"P\d{9}").search,
-    "time64": re.compile(rb'\.\d{6}0*+[1-9]\d*+"').search,
+    "duration": lambda text: _LONG_DURATION.search(text) or _PRECISE_DURATION.search(text),
+    "time64": re.compile(rb'\.\d{9}0*+[1-9]\d*+"').search,
 }
-"""Kinds of columns, each with a search that matches in JSON with a value that they cannot hold.
-
-Other nanoseconds are kept. A timestamp's column gets the unit of the source's, and a duration's column becomes text,
-which programs written for 0.10.0 rely on.
-"""
+"""Kinds of columns, each with a search that matches in JSON with a value that they cannot hold."""
 
 _MIN_DURATION = timedelta(days=-106_751_991)
 _MAX_DURATION = timedelta(microseconds=2**63 - 1)
@@ -125,11 +125,20 @@ def _check_text(column: str, text: str, column_type: ColumnType) -> None:
         raise ResultRejected(
             f"the column {column!r} has a duration of {value.days} days, too long for Parquet: replace it with None"
         )
-    if kind_of(column_type) == "time64" and NANOSECONDS.search(text):
+    if isinstance(value, str) and kind_of(column_type) in CLOCK_KINDS:
+        _check_ticks(column, value, kind_of(column_type))
+
+
+def _check_ticks(column: str, text: str, kind: str) -> None:
+    try:
+        to_ticks(text, kind)
+    except TooPrecise as error:
         raise ResultRejected(
-            f"the column {column!r} has {text!r:.60}, whose nanoseconds would be lost: round it to microseconds, or "
-            "declare the field as str"
-        )
+            f"Parquet cannot hold a value of the column {column!r} ({error}): round it to microseconds, or declare the "
+            "field as str"
+        ) from None
+    except ValueError:  # the function has formatted it, so the column is text
+        pass
 
 
 def _item_type(column_type: ColumnType) -> ColumnType:

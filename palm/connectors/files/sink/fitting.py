@@ -48,19 +48,17 @@ def fit_results(
     earlier_floats: Schema | None = None,
     read_written: Callable[[], Batches] = tuple,
     are_own: bool = False,
-    allows_provisional: bool = True,
 ) -> Fitted | None:
     """Return None if the results are empty tables. Raises ResultRejected if one does not fit unchanged.
 
     Args:
         stored: The sink's schema so far.
-        earlier_floats: The columns in which inferred integers become floats. See `earlier_floats.py`. With None, as
-            from a client of 0.9.0, widened columns never return to integers, because it would refuse such files.
+        earlier_floats: The columns in which inferred integers become floats. See `earlier_floats.py`. With None,
+            widened columns never return to integers.
         read_written: Returns the rows of the job's files. Release 0.4.0 wrote them without storing a schema.
         are_own: Whether this process has encoded the tables.
-        allows_provisional: Whether a column without values may get a provisional type.
     """
-    fit = partial(_fit, output, types, partitioner, earlier_floats, read_written, are_own, allows_provisional)
+    fit = partial(_fit, output, types, partitioner, earlier_floats, read_written, are_own)
     if earlier_floats is None or stored is None or not any(map(is_widened, stored)):
         return fit(stored)
     of_open_file, stored = stored, restore_floats(stored)
@@ -86,7 +84,6 @@ def _fit(
     earlier_floats: Schema | None,
     read_written: Callable[[], Batches],
     are_own: bool,
-    allows_provisional: bool,
     stored: Schema | None,
 ) -> Fitted | None:
     partitions: list[Any] = []
@@ -115,8 +112,7 @@ def _fit(
         return None
     if earlier_floats and (chosen := choose_floats(earlier_floats, stored, tables)):
         tables = [cast_exactly(table, widened(table.schema, chosen)) for table in tables]
-    source_types = types.arrow_types if allows_provisional else None
-    return Fitted(*fit_tables(stored, tables, source_types), partitions)
+    return Fitted(*fit_tables(stored, tables, types.arrow_types), partitions)
 
 
 def _widen_rows(fitted: Fitted, stored: Schema | None, earlier_floats: Schema) -> Fitted:

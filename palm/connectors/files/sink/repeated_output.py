@@ -2,8 +2,6 @@
 
 A rejected output `X` is written as its halves `Xa` and `Xb`. Releases differ in the values that they reject for
 Parquet, so one may have written `X` and the next its halves, or the reverse. Keeping both would duplicate the rows.
-
-Release 0.10.0 does not delete these files.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The parts of a single Parquet file whose rows come from tables. Each is an Arrow stream, which keeps every type.
 
-They are named like the parts with JSON Lines, so that an earlier release stops at one instead of deleting it unread.
-Import this module only after `import_pyarrow` has succeeded.
+They are named like the parts with JSON Lines. Import this module only after `import_pyarrow` has succeeded.
 """
 
 from __future__ import annotations

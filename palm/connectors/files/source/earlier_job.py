@@ -19,7 +19,7 @@ from palm.ports.journal import Transaction
 class EarlierJob:
     """Implements `Continues`. `locate` returns the location of the new job's source.
 
-    Releases up to 0.8.0 cannot load this class, and so refuse a pickle of a `Files` that has the option.
+    Stored pickles of `Files` name this class and its fields.
     """
 
     name: str

@@ -23,6 +23,7 @@ from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
 from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.frame_checks import FrameChecks
+from palm.connectors.files.source.hashed_records import as_hashed
 from palm.connectors.files.source.header_check import HeaderCheck
 from palm.connectors.files.source.partitions import Partitions, add_columns
 from palm.connectors.files.storage.downloads import download, is_current
@@ -197,12 +198,12 @@ class FileSource:
         size, checksum, crc32 = 0, self._current.checksum, zlib.crc32
         reader, self._lines = self._reader, []
         assert reader is not None, "a file is open"
-        for (lines, values), block_bytes in read_records(reader, count, free_bytes):
-            self._current.is_at_end = not values
-            self._lines.append(lines)
-            records += values
+        for block, block_bytes in read_records(reader, count, free_bytes):
+            self._current.is_at_end = not block.records
+            self._lines.append(block.lines)
+            records += block.records
             size += block_bytes
-            for value in values:
+            for value in as_hashed(reader, block):
                 checksum = crc32(value.raw if isinstance(value, Unreadable) else value, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum
@@ -285,12 +286,10 @@ class FileSource:
         self._current, self._reader = Position(), None
         files = self._location.matches() if self._unused_listing is None else self._unused_listing
         self._files, self._unused_listing = files, None
-        saved = Position(**position or {})
+        saved = self._load_position(position)
         if not files:
             self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == _NO_MORE_FILES)
         self._partitions = Partitions([file.name for file in files])
-        if self._location.is_http:
-            saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string
         earlier = [file for file in files if file.name < saved.file]
         self._check_earlier(earlier, saved)
         self._next_file = len(earlier)
@@ -308,6 +307,13 @@ class FileSource:
             removed = Unreadable(f"{saved.file} was removed after its first {saved.records} records had been read")
             return Batch([removed], self._position())
         return None
+
+    def _load_position(self, stored: Any) -> Position:
+        """Decode a position of any release. The job cannot upgrade it, because another source may have wrapped it."""
+        position = Position(**stored or {})
+        if self._location.is_http:  # 0.3.0 stored the name with its query string
+            position.file = position.file.partition("?")[0]
+        return position
 
     def _check_empty_listing(self, saved: Position, *, is_new: bool, is_done: bool) -> None:
         progress = None if is_done else f"the job has read {self._location.url} only up to {saved.file}"

@@ -1,7 +1,7 @@
 """The checksum of the rows that an ordinary job has read in chunks from a Parquet file.
 
 Releases up to 0.7.0 took the CRC-32 of each row's JSON, which is slow. This one continues such a checksum with the
-rows' own bytes. Its higher bits count the rows that were hashed as JSON, plus one. Earlier releases ignore those bits.
+rows' own bytes. Its higher bits count the rows that were hashed as JSON, plus one.
 """
 
 from __future__ import annotations

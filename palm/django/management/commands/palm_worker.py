@@ -39,6 +39,9 @@ from palm.runtime.user_code.loading.script import current_interceptor
 class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
     help = "Runs the tasks of a PALM task backend. Ctrl-C or SIGTERM lets the running tasks finish."
 
+    def create_parser(self, prog_name: str, subcommand: str, **options: Any) -> Any:
+        return super().create_parser(prog_name, subcommand, **options | {"allow_abbrev": False})
+
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             "--backend",
@@ -48,8 +51,6 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
         parser.add_argument("--queue-name", metavar="NAME[,...]", help="queues to run (default: all in QUEUES)")
         parser.add_argument("--concurrency", type=workers, metavar="N", help="tasks at once per queue (default: 1)")
         add_serving_options(parser)
-        # Abbreviations, which `--no-shipped-jobs` would make ambiguous.
-        parser.add_argument("--no", "--no-", dest="no_color", action="store_true", help=argparse.SUPPRESS)
         parser.set_defaults(journal="", namespace=None)
 
     def check(self, *arguments: Any, **options: Any) -> None:

@@ -11,7 +11,13 @@ from contextlib import aclosing, suppress
 from functools import update_wrapper, wraps
 from typing import Any
 
-from palm.runtime.user_code.declarations.options import DEFAULT_OPTIONS, is_async_def, options_of
+from palm.runtime.user_code.declarations.options import (
+    DEFAULT_OPTIONS,
+    is_async_def,
+    mark_rpc,
+    merge_options,
+    options_of,
+)
 
 _RUNS_A_LOOP = re.compile(r"(?:^|_)(?:run|sync|syncify)(?:_|$)")
 """Matches the names of functions that run a coroutine to completion, such as `asyncio.run`, `run_until_complete` and
@@ -67,8 +73,12 @@ def restore_wrapped(server_class: type) -> None:
                 if not inspect.isfunction(inner) or inner.__qualname__ != f"{server_class.__qualname__}.{name}":
                     continue
                 if options_of(inner).rpc or is_async_def(inner) and not is_async_def(wrapper):
-                    has_options = options_of(wrapper) is not DEFAULT_OPTIONS
-                    update_wrapper(wrapper, inner, updated=() if has_options else ("__dict__",))
+                    outer = options_of(wrapper)
+                    update_wrapper(wrapper, inner, updated=("__dict__",) if outer is DEFAULT_OPTIONS else ())
+                    if outer is not DEFAULT_OPTIONS:
+                        merge_options(wrapper, options_of(inner), dict(outer.keywords))
+                    if outer.rpc:
+                        mark_rpc(wrapper)
 
 
 def runs_a_loop(wrapper: object) -> bool:

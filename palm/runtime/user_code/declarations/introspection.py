@@ -40,7 +40,7 @@ def annotated_names(owner: type) -> Collection[str]:
     """Return the names that a class's body annotates, even if a hint names a class that is not defined yet."""
     if sys.version_info >= (3, 14):
         return get_annotations(owner, format=Format.FORWARDREF)
-    return owner.__annotations__
+    return getattr(owner, "__annotations__", ())  # a built-in class has none
 
 
 def call_signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -7,13 +7,14 @@ and applies them each time that it calls the function.
 from __future__ import annotations
 
 import inspect
-import logging
 import re
-from dataclasses import dataclass, fields, replace
-from typing import Any, Callable, Collection, TypeVar, overload
+from dataclasses import dataclass, field, fields, replace
+from functools import wraps
+from typing import Any, Callable, Collection, Mapping, TypeVar, cast, overload
 
 from palm.core.text.names import check_name
 from palm.errors import MAX_RETRY_DELAY_S, BadRequest
+from palm.runtime.user_code.declarations.class_members import copy_if_member
 
 _ATTRIBUTE = "_palm_options"
 MAX_RETRIES = 100
@@ -80,8 +81,8 @@ class Options:
     prefetch_ns: int = 0
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
-    lost: tuple[str, ...] = ()
-    """The options that an inner decorator has set, and an outer one has reset to their defaults."""
+    keywords: tuple[tuple[str, Any], ...] = field(default=(), compare=False)
+    """The keyword arguments that the function's decorators were given, for merging with those of a further one."""
 
     @property
     def max_backoff_ns(self) -> int:
@@ -130,12 +131,33 @@ _PLAIN_OPTIONS = frozenset(
         "shares_process",
         # These appear only in statistics and messages.
         "label",
-        "lost",
+        # This only records how the others were set.
+        "keywords",
     }
 )
 """The options that the fast paths permit. A new option turns those paths off until it is listed here."""
 
 DEFAULT_OPTIONS = Options()
+
+
+def _stackable(declare: F) -> F:
+    """Make `function` merge its options with those of inner decorators.
+
+    Only a wrapper can tell an omitted option from one that is explicitly set to its default.
+    """
+
+    @wraps(declare)
+    def stack(given: Callable[..., Any] | None = None, /, **keywords: Any) -> Any:
+        declare(**keywords)  # raises TypeError for an unknown option
+
+        def decorate(decorated: Callable[..., Any]) -> Callable[..., Any]:
+            decorated = copy_if_member(decorated)
+            merge_options(decorated, options_of(decorated), keywords)
+            return decorated
+
+        return decorate if given is None else decorate(given)
+
+    return cast(F, stack)
 
 
 @overload
@@ -167,6 +189,7 @@ def function(
 ) -> Callable[[F], F]: ...
 
 
+@_stackable
 def function(
     given: F | None = None,
     /,
@@ -192,6 +215,9 @@ def function(
     prefetch: float | None = None,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
+
+    Stacked `palm.function` and `palm.rpc` decorators merge their options. If both set the same option, the outer one
+    wins, but it cannot turn off `at_most_once`.
 
     Args:
         given: The method, when the decorator is used without parentheses.
@@ -242,7 +268,8 @@ def function(
             claimed task: see docs/tasks.md#prefetching-tasks.
 
     Returns:
-        The method itself, with the options attached.
+        The method itself, with the options attached. In a class's body, a method of another class is copied, so that a
+        subclass can add options without changing its base class.
 
     Raises:
         palm.errors.BadRequest: An option is invalid, or conflicts with another.
@@ -304,46 +331,40 @@ def function(
             bisect=bisect,
             codec=codec,
             process=process,
-            callers=(
-                options_of(decorated).callers  # a second decorator must not lift the restriction
-                if callers is None
-                else tuple(check_name("caller", caller) for caller in callers)
-            ),
+            callers=None if callers is None else tuple(check_name("caller", caller) for caller in callers),
             rate=0.0 if rate is None else calls_per_second(name, rate),
             cancellable=cancellable,
             cold_start_ns=0 if cold_start is None else nanoseconds(name, "cold_start", cold_start),
             prefetch_ns=0 if prefetch is None else nanoseconds(name, "prefetch", prefetch, MAX_PREFETCH_S),
             finish=finish,
-            rpc=options_of(decorated).rpc,
         )
         if options.max_backoff_ns < options.backoff_ns:
             raise BadRequest(f"function {name!r}: max_backoff is {max_backoff}, which is less than backoff={backoff}")
-        set_options(decorated, replace(options, lost=_lost_options(options_of(decorated), options)))
+        set_options(decorated, options)
         return decorated
 
     return decorate if given is None else decorate(given)
 
 
-def _lost_options(inner: Options, outer: Options) -> tuple[str, ...]:
-    """Return the options that only `inner` has. Merging them would change how existing programs run."""
-    lost = []
-    for field in fields(Options):
-        option = field.name.removeprefix("given_").removesuffix("_ns")
-        was_set = getattr(inner, field.name) != field.default or option in inner.lost
-        is_set = getattr(outer, field.name) != field.default
-        if was_set and not is_set and option != "lost":
-            lost.append(option)
-    return tuple(lost)
+def merge_options(method: Callable[..., Any], inner: Options, outer: Mapping[str, Any]) -> None:
+    """Give `method` the options of an inner decorator together with the keyword arguments of an outer one.
 
-
-def warn_of_lost_options(name: str, options: Options) -> None:
-    if options.lost:
-        logging.getLogger("palm.server").warning(
-            "function %r runs without %s, because its outer decorator replaces the options of the inner one: "
-            "put all options into one @palm.rpc(...) or @palm.function(...)",
-            name,
-            ", ".join(options.lost),
+    Raises BadRequest if the merged options are invalid, or would lose `at_most_once`.
+    """
+    keywords = {**dict(inner.keywords), **outer}
+    if "callers" in keywords and keywords["callers"] is None:  # an outer decorator must not lift the restriction
+        keywords["callers"] = inner.callers
+    if inner.at_most_once and not (keywords.get("at_most_once") or keywords.get("live")):
+        option = "at_most_once" if dict(inner.keywords).get("at_most_once") else "live"
+        raise BadRequest(
+            f"function {getattr(method, '__name__', repr(method))!r} has {option}=True, and an outer decorator turns "
+            "it off, so messages could run twice: remove the option from one of the decorators"
         )
+    inspect.unwrap(function)(method, **keywords)
+    options = options_of(method)
+    if "callers" in keywords:
+        keywords["callers"] = options.callers  # the given collection may be mutable, or impossible to pickle
+    set_options(method, replace(options, rpc=inner.rpc, keywords=tuple(keywords.items())))
 
 
 def is_async_def(function: object) -> bool:
@@ -353,6 +374,10 @@ def is_async_def(function: object) -> bool:
 
 def set_options(method: Callable[..., Any], options: Options) -> None:
     setattr(method.__func__ if isinstance(method, staticmethod | classmethod) else method, _ATTRIBUTE, options)
+
+
+def mark_rpc(method: Callable[..., Any]) -> None:
+    set_options(method, replace(options_of(method), rpc=True))
 
 
 def options_of(method: Callable[..., Any]) -> Options:

@@ -31,6 +31,7 @@ from palm.core.reduction.folding import (
 )
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key, encoding_and_identity
 from palm.core.reduction.tables import Table
+from palm.core.release import old_peer_refusal
 from palm.errors import BadFrame
 from palm.payloads.pairs import PairCodec
 from palm.runtime.logs.ring import RING
@@ -46,7 +47,7 @@ from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure, shorten
 from palm.wire.fold import (
     FINISH,
-    TAKES_ROWS,
+    FINISH_REQUEST,
     decode_parts,
     decode_tables,
     encode_finished,
@@ -61,10 +62,9 @@ MAX_DETAILED_ERROR_BYTES = PAYLOAD_CEILING_BYTES // 8
 SHORT_ERROR_TEXT_BYTES = 200
 
 _CANNOT_FINISH = (
-    "has the option finish, which this job does not know of: upgrade its client to a release after 0.6.0, or run the "
-    "job again if it began before the option was deployed"
+    "has the option finish, which this job does not know of: run the job again if it began before the option was "
+    "deployed, and otherwise upgrade its client"
 )
-_CANNOT_YIELD = "has a finish that yields several results for a key: upgrade the job's client to a release after 0.10.0"
 
 
 class ReductionSettings(NamedTuple):
@@ -340,13 +340,10 @@ class FoldCall(RunningFold):
         return merged if isinstance(merged, bytes) else self._encode_table(merged, attempt)
 
     def _finish_keys(self, finisher: Finisher, request: bytes, failed: KeyFailed, attempt: int) -> bytes | Failure:
-        table = decode_tables(request)
-        if request.startswith(FINISH + TAKES_ROWS):
-            keys = finisher.finish_table(table, failed, full_bytes=FULL_ANSWER_BYTES)
-        else:
-            keys = finisher.finish_table(table, failed)
-            if any(keys.later_rows):  # the client would skip them
-                return self._failure("BAD_REQUEST", "BadRequest", _CANNOT_YIELD, attempt)
+        if not request.startswith(FINISH_REQUEST):  # such a client would read only the first row of each key
+            text = f"refused a job: {old_peer_refusal('its client')}"
+            return self._failure("BAD_REQUEST", "BadRequest", text, attempt)
+        keys = finisher.finish_table(decode_tables(request), failed, full_bytes=FULL_ANSWER_BYTES)
         encoded = encode_finished(keys)
         if len(encoded) > PAYLOAD_CEILING_BYTES:
             return self._too_large(len(encoded), len(keys.table.keys), attempt)

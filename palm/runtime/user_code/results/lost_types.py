@@ -4,8 +4,8 @@ Such a column is text in Parquet, and the client warns of that. It cannot find o
 decimal is that of a string, and a mark in the result would change bytes that users store, hash and compare. So the
 instance sends a `LostTypes` message ahead of the result, once for each column. Losing one costs only the warning.
 
-The client never waits for the message, and does not store it. There is therefore no warning if the worker or its leader
-runs release 0.11.0 or earlier, or if a resumed job has only its merge left.
+The client never waits for the message, and does not store it. There is therefore no warning if a resumed job has
+only its merge left.
 
 To save time, the worker searches only one result of a batch for each combination of top-level names and classes. It can
 therefore miss a rare decimal within a nested list or dict. It does not search pydantic models or attrs classes.

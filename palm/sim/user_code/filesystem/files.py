@@ -30,6 +30,7 @@ from palm.sim.user_code.concurrency.locks import RLock
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import Environment, current_environment, outside_user_code, thread
 from palm.sim.user_code.filesystem import file_backups
+from palm.sim.user_code.filesystem.reads import FileReads
 from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.sim.user_code.patching.patches import Patches, in_user_code
 from palm.sim.user_code.unsupported.real_io import RealIO
@@ -96,6 +97,8 @@ def prepare_change(path: Any, *, follows_links: bool = True) -> str:
     if RealIO.active is not None:
         RealIO.active.simulated_paths.add(os.path.realpath(absolute))
         RealIO.active.versions.watch(absolute)
+    if FileReads.active is not None:
+        FileReads.active.note_change(absolute)
     if (relative := name_in_run_folder(absolute)) is not None:
         return relative
     is_device = absolute.startswith("/dev/")  # /dev/stdout may be a link to a regular file
@@ -141,9 +144,6 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
             with effects.effect("file", f"open {name} ({mode})", takes_time=True):
                 opened = _creating(open_it, file, truncates="w" in mode)
                 return _watched(opened, name, buffering, newline)
-        if not writes and (name := _name_of_reported_read(file)):
-            with effects.effect("file", f"read {name}", writes=False, takes_time=True):
-                return open_it()
         opened = open_it()
         if not closefd or not _is_open(opened.fileno()):
             return opened
@@ -151,22 +151,6 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
         return _watched(opened, name, buffering, newline) if writes else opened
 
     return open
-
-
-def _name_of_reported_read(file: Any) -> str:
-    """Return the name of a file if opening it for reading is an effect, and otherwise an empty string.
-
-    As an effect, the read lets another process truncate or remove the file first. Only files that the run has changed
-    count, so that templates and modules add no fault points.
-    """
-    process = current_process()
-    if process is None or not process.state.reports_file_reads or RealIO.active is None or not _is_path(file):
-        return ""
-    name = os.fsdecode(file)
-    path = os.path.realpath(name)
-    if path not in RealIO.active.simulated_paths:
-        return ""
-    return name_in_run_folder(path) or name
 
 
 def _is_opened_by_logging() -> bool:
@@ -260,6 +244,8 @@ def _note_change_by_test(file: Any) -> None:
         path = os.path.abspath(os.fsdecode(file))
         if "__pycache__" not in path and not file_backups.is_backup(path):
             direct_writes.note()
+            if FileReads.active is not None:
+                FileReads.active.note_change_by_test(path)
         for changed in (path, os.path.dirname(path)) if name_in_run_folder(path) is not None else ():
             RealIO.active.versions.note_change_by_test(changed, thread.test_clocks[-1].wall())
 

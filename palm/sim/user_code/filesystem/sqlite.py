@@ -22,7 +22,7 @@ from urllib.parse import unquote, urlsplit
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.libraries.sqlite import CONNECT_ARGUMENTS
-from palm.sim.user_code import effects
+from palm.sim.user_code import direct_writes, effects
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.filesystem import file_backups
@@ -239,6 +239,8 @@ bind_to_threads(_Connection, _Cursor)
 def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keyword: str = "") -> T:
     check_thread(connection)
     process = current_process()
+    if process is None and connection._palm.has_file and direct_writes.changes_rows(str(sql)):
+        direct_writes.note_on_import()
     if process is None or not isinstance(sql, str) or connection._palm.is_reported:
         return run()
     state: _State = connection._palm

@@ -20,7 +20,6 @@ class ProcessState:
     Attributes:
         is_server: Whether the process runs a server, and not the test, a client or a service.
         is_web: Whether that server is a web application.
-        reports_file_reads: Whether reading a file that the run has changed is an effect.
         exits_cleanly: Whether the process exits normally instead of being killed, so that its open files are flushed.
         exit_origin: Where user code ended the process, as with `os._exit`, if it did.
         threads: The number of running threads, not counting the main thread.
@@ -38,7 +37,6 @@ class ProcessState:
 
     is_server: bool = False
     is_web: bool = False
-    reports_file_reads: bool = False
     exits_cleanly: bool = False
     exit_origin: Origin | None = None
     threads: int = 0

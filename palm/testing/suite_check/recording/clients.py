@@ -152,8 +152,7 @@ class Clients:
                 return await call(scope, receive_and_record, send_and_record)
             finally:
                 with self._recorder.guarded(request):
-                    route = starlette.route_of(request.path, scope)
-                    request.route, request.is_route_new = route or request.route, not route
+                    request.route = starlette.route_of(request.path, scope) or request.route
                     request.view = request.view or view_name(scope.get("endpoint"))
 
     @contextmanager

@@ -28,7 +28,7 @@ from palm.testing.suite_check.results import NotChecked
 _DEFERRED_BEGIN = re.compile(r"(?i)\s*BEGIN\b(?!\s+(IMMEDIATE|EXCLUSIVE))")
 _IDLE, _STATEMENT_IS_RUNNING = 0, 1  # two of libpq's transaction statuses
 
-copy_for_each_process(RecordedConnection)  # as before, for the project's tests that use the simulator themselves
+copy_for_each_process(RecordedConnection)  # for the project's tests that use the simulator themselves
 
 
 class Drivers:

@@ -33,7 +33,6 @@ class Endpoints:
         if (request := self._recorder.current) is not None and not request.route:
             with self._recorder.guarded(request):
                 request.route = django.route_of(match)
-                request.is_route_new = not django.is_test_handler(request.app)
 
     def _on_route(self, route: str) -> None:
         if (request := self._recorder.current) is not None and not request.route:

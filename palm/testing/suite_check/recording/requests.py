@@ -62,7 +62,6 @@ class Request:
         app: The WSGI or ASGI application.
         context: The WSGI environment, or the ASGI scope.
         route: The pattern that the path has matched, such as `/stock/<item>/take`, or "" if that is unknown.
-        is_route_new: Whether version 0.12 did not know the route, and named the endpoint by its `shape`.
         view: The function or class that has handled it, or "" if that is unknown.
         mutations: The GraphQL mutations that it has run.
         is_client_known: False if it was first seen when it entered the framework.
@@ -98,7 +97,6 @@ class Request:
     postgres_names: set[str] = field(default_factory=set)
     copies: list[DatabaseCopy] = field(default_factory=list)
     problem: str = ""
-    is_route_new: bool = False
     view: str = ""
     mutations: list[str] = field(default_factory=list)
     is_client_known: bool = True
@@ -125,11 +123,6 @@ class Request:
             return self.delivery.name
         path = f"{self.method} {self.route}" if self.route else self.shape
         return f"{path} ({', '.join(sorted(set(self.mutations)))})" if self.mutations else path
-
-    @property
-    def former_endpoint(self) -> str:
-        """The endpoint's name in version 0.12, which accepted ids may contain."""
-        return f"{self.method} {self.route}" if self.route and not self.is_route_new else self.shape
 
     @property
     def endpoint_key(self) -> str:

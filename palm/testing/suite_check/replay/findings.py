@@ -21,7 +21,6 @@ from palm.testing.suite_check.databases.rows import CHANGED, IS_EMPTY
 from palm.testing.suite_check.recording.requests import Request
 from palm.testing.suite_check.replay.advice import advice_for
 from palm.testing.suite_check.replay.blame import function_name, parting_lines, race_behind
-from palm.testing.suite_check.replay.former_ids import former_ids
 from palm.testing.suite_check.replay.redaction import Redaction
 from palm.testing.suite_check.replay.runs import ReplayAnswer, ReplayRun, Runs, writes_of
 from palm.testing.suite_check.replay.server_errors import describe_stack
@@ -44,16 +43,13 @@ def findings_of(
     lost_tasks = {
         each.run: advise_on_lost_task(each.run, runs.serial_runs[0]) for each in verdicts if each.kind == LOST
     }
-    redactions = {}
-    for run in {each.run for verdict in verdicts for each in (verdict, verdict.original or verdict)}:
-        redactions[run] = Redaction(requests, run.facts, runs.database.rows())
-        redactions[run].apply_to(run.timeline)
     found = {}
-    for verdict, race, former_id in zip(verdicts, races, former_ids(verdicts, requests), strict=True):
+    for verdict, race in zip(verdicts, races, strict=True):
         if verdict.run not in found:
+            redaction = Redaction(requests, verdict.run.facts, runs.database.rows())
+            redaction.apply_to(verdict.run.timeline)
             advice = lost_tasks.get(verdict.run) or advice_for(verdict, race)
-            found[verdict.run] = _finding_of(verdict, race, advice, requests, redactions[verdict.run])
-        found[verdict.run].former_ids.append(former_id)
+            found[verdict.run] = _finding_of(verdict, race, advice, requests, redaction)
     return found
 
 

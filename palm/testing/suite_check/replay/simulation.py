@@ -92,6 +92,7 @@ def check(
     with heap_listed_once():
         files = _SqliteFiles(database, Path(parent.folder), drivers)
         sim = Simulation().__enter__()
+        sim.file_reads.are_steps = True
         separate_thread_locals()  # those that fixtures have made since the warm-up, as for a `scoped_session`
         stand_ins = StandIns("" if postgres is None else postgres.url)
         probes = Probes(sim.timeline)

@@ -71,7 +71,6 @@ class RequestVerdict(NamedTuple):
         expected: The answers of the serial order that is nearest.
         difference: The rows by which the run differs from that order.
         lock: The disabled lock that would have prevented the outcome.
-        original: The first verdict on the overlap, if a closer look has replaced it with this one.
     """
 
     kind: str
@@ -79,7 +78,6 @@ class RequestVerdict(NamedTuple):
     expected: dict[int, ReplayAnswer]
     difference: Difference
     lock: Lock | None = None
-    original: RequestVerdict | None = None
 
     @property
     def is_error(self) -> bool:
@@ -144,8 +142,7 @@ class RequestJudge:
                 if run.fault_step is None:
                     self._note_gap("its statements vary from run to run, so some overlaps were not tried")
                 elif (verdict := self._judge_overlap(run)) is not None:
-                    for final in self._retry_with_locks(self._excuse(verdict), order, moment, hold_ns):
-                        yield final._replace(original=verdict)
+                    yield from self._retry_with_locks(self._excuse(verdict), order, moment, hold_ns)
 
     # -- overlaps -----------------------------------------------------------------------------------------------------
 

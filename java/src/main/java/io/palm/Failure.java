@@ -58,11 +58,9 @@ final class Failure {
                 failure.message(5, palm.encode()).flag(6, isWrapped);
                 break;
             } else if (link instanceof Retry retry && !isWrapped) {
-                mayRetry = retry.delay().isEmpty() || Worker.current().settings().revision() >= Settings.WITH_RETRY_OPTIONS;
+                mayRetry = true;
                 if (options.retries() == 0) {
                     text += ", but it has no retries: set @PalmFunction(retries = ...)";
-                } else if (!mayRetry) {
-                    text += ", but a delay needs a `palm run` that is newer than release 0.4.0";
                 }
                 retry.delay().ifPresent(delay -> failure.entry(7, TimeUnit.MICROSECONDS.convert(delay)));
             }

@@ -154,7 +154,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** A key or value is over its limit, the disk is full, the write was fenced, or a replica runs an older release. */
+    /** A key or value is over its limit, the disk is full, or the write was fenced. */
     public static class StoreRefused extends PalmException {
         StoreRefused(String text, boolean definite) {
             super(text, definite);

@@ -163,10 +163,13 @@ public final class PalmTask {
         return decoded;
     }
 
-    /** Reads large results, which the gateway joins with newlines. A gateway of release 0.4.0 does not give their sizes. */
+    /** Reads large results, which the gateway joins with newlines. */
     private List<byte[]> fetchResults(JsonNode sizes) {
+        if (sizes.isMissingNode()) {
+            throw new PalmException.BadRequest(Release.oldPeerRefusal("the gateway"), false);
+        }
         byte[] joined = request("GET", "/result", true).check().body();
-        if (sizes.size() <= 1) {
+        if (sizes.size() == 1) {
             return List.of(joined);
         }
         List<byte[]> results = new ArrayList<>();

@@ -19,12 +19,10 @@ final class Request {
     static final int INCREMENT = 10;
 
     private final Writer fields;
-    private boolean needsNewRelease;
 
     /** Starts a request. {@code key} is the route for {@link #CALL}. */
     Request(int operation, String key) {
         fields = new Writer().number(2, operation).text(3, key);
-        needsNewRelease = operation == COMPARE_AND_SET || operation == INCREMENT;
     }
 
     Request value(byte[] value) {
@@ -34,7 +32,6 @@ final class Request {
 
     Request session(String name, long ttlMillis) {
         fields.text(5, name).number(13, ttlMillis);
-        needsNewRelease |= ttlMillis > 0;
         return this;
     }
 
@@ -45,7 +42,6 @@ final class Request {
 
     Request headers(Map<String, String> headers) {
         headers.forEach((name, value) -> fields.bytes(14, PayloadType.encode(name)).bytes(14, PayloadType.encode(value)));
-        needsNewRelease |= !headers.isEmpty();
         return this;
     }
 
@@ -69,22 +65,14 @@ final class Request {
 
     Request ttl(long millis) {
         fields.number(12, millis);
-        needsNewRelease |= millis > 0;
         return this;
     }
 
     /** Sends the request on behalf of the current message, and waits for the answer. Throws its error, if any. */
     Answer send() {
         Worker worker = Worker.current();
-        if (needsNewRelease && worker.settings().revision() < 1) {
-            throw new PalmException.BadRequest("atomic operations, ttl and headers need a `palm run` that is newer than release 0.2.0", true);
-        }
         Work work = Work.CURRENT.get();
         fields.message(10, work == null ? new Writer() : work.reference());
-        if (work != null) {
-            long left = work.leftNanosNow();
-            fields.number(7, left < 0 ? 0 : left / 1000 + 1).bytes(8, Message.current().trace());
-        }
         Answer answer = worker.connection.request(fields);
         if (answer.error() != null) {
             throw (PalmException) answer.error().fillInStackTrace(); // it was created on the reader thread

@@ -7,9 +7,6 @@ import java.util.function.Consumer;
 
 /** Encodes the results of one message as the function produces them, and streams them if the caller asked for that. */
 final class ResultCollector implements Consumer<Object> {
-    /** For an instance of release 0.4.0 or earlier, a larger result and all later ones are sent only with the call's outcome. */
-    private static final int MAX_STREAMED_BYTES = 64 << 10;
-
     /** Stops a function that has more results than the instance accepts. The instance then reports the limit. */
     private static final class LimitExceeded extends RuntimeException {
         private static final long serialVersionUID = 1;
@@ -18,7 +15,7 @@ final class ResultCollector implements Consumer<Object> {
     private final Worker worker = Worker.current();
     private final Work work = Work.CURRENT.get();
     private final Writer results = new Writer();
-    private boolean isStreaming;
+    private final boolean isStreaming;
     private boolean hasBranches;
     private long count;
     private long bytes;
@@ -54,7 +51,6 @@ final class ResultCollector implements Consumer<Object> {
         if (hasBranches) {
             results.bytes(2, branch);
         }
-        isStreaming &= worker.settings().revision() >= Settings.WITH_ANY_STREAMED_RESULT || (!hasBranches && encoded.length <= MAX_STREAMED_BYTES);
         if (isStreaming) {
             Writer yielded = new Writer().message(1, work.reference()).number(2, count).bytes(3, encoded);
             worker.connection.send(InstanceConnection.YIELDED, hasBranches ? yielded.bytes(4, branch) : yielded);

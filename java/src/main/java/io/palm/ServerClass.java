@@ -44,17 +44,11 @@ final class ServerClass {
         }
     }
 
-    /**
-     * Returns the functions by name. Throws an IllegalArgumentException that lists every method that cannot be served,
-     * if one of them is public. Others cause only a warning, because release 0.2.0 ignored them.
-     */
+    /** Returns the functions by name. Throws an IllegalArgumentException that lists every method that cannot be served. */
     Map<String, Function> functions(Object server) {
         Map<String, Function> functions = new LinkedHashMap<>();
         List<String> problems = new ArrayList<>();
-        boolean isFatal = false;
-        List<Method> methods = annotatedMethods();
-        methods.sort(Comparator.comparing(method -> !Modifier.isPublic(method.getModifiers()))); // so a public method keeps its name
-        for (Method method : methods) {
+        for (Method method : annotatedMethods()) {
             try {
                 if (Modifier.isPrivate(method.getModifiers())) {
                     throw new IllegalArgumentException("it is private: make it public, or remove @PalmFunction");
@@ -65,13 +59,11 @@ final class ServerClass {
                 }
             } catch (IllegalArgumentException error) {
                 problems.add("cannot serve " + method.getDeclaringClass().getSimpleName() + "." + method.getName() + ": " + error.getMessage());
-                isFatal |= Modifier.isPublic(method.getModifiers());
             }
         }
-        if (isFatal || functions.isEmpty() && !problems.isEmpty()) {
+        if (!problems.isEmpty()) {
             throw new IllegalArgumentException(String.join("; ", problems));
         }
-        problems.forEach(problem -> System.err.println("palm: " + problem));
         return functions;
     }
 

@@ -5,10 +5,8 @@ import java.nio.file.Path;
 
 /** The settings that the instance sends at startup. See Birth in protos/worker.proto. */
 record Settings(Path db, long revision, long maxResults, long maxResultsBytes, long progressPauseMicros) {
-    /** The first revision of the protocol with maxBackoff, rate and the delay of a {@link Retry}. */
-    static final int WITH_RETRY_OPTIONS = 2;
-    /** The first revision in which a streamed result can be large or name a branch. */
-    static final int WITH_ANY_STREAMED_RESULT = 2;
+    /** The oldest revision of the protocol that this library works with. */
+    static final int MIN_REVISION = 2;
 
     static Settings read(Reader reader) {
         Path db = null;

@@ -68,7 +68,7 @@ final class Types {
 
     /** Returns whether a class is one JSON value although it is Iterable. Iterating over a JSON object would lose its keys. */
     static boolean isOneValue(Class<?> type) {
-        if (type == null || type.getName().equals(ARRAY_NODE)) { // its items lose nothing, and programs for 0.5.0 expect them
+        if (type == null || type.getName().equals(ARRAY_NODE)) { // it has no keys to lose, so each item is a result
             return false;
         }
         return Path.class.isAssignableFrom(type) || ONE_VALUE.contains(type.getName()) || isOneValue(type.getSuperclass());

@@ -135,11 +135,6 @@ final class Work {
         return job(first).isStreamed;
     }
 
-    /** Returns the time until the current call's deadline, or -1 if it has none. */
-    long leftNanosNow() {
-        return leftNanos(first, System.nanoTime());
-    }
-
     synchronized void setThread(Thread running) {
         thread = running;
         if (isInterrupted) {

@@ -205,7 +205,9 @@ final class Worker {
     private void runSerialCalls() {
         try (FileInputStream claimPipe = new FileInputStream(path + ".turns");
                 FileOutputStream outcomePipe = new FileOutputStream(path + ".ended")) {
-            checkRevision();
+            if (settings.revision() < Settings.MIN_REVISION) {
+                failToStart(Release.oldPeerRefusal("`palm run`"));
+            }
             runStartHook();
             ThreadState clean = new ThreadState();
             clean.restore(); // onStart may have left the interrupt flag set
@@ -248,15 +250,6 @@ final class Worker {
             }
         }
         return null;
-    }
-
-    /** Refuses to start if the instance would ignore an option. */
-    private void checkRevision() {
-        for (Function function : functions.values()) {
-            if (settings.revision() < Settings.WITH_RETRY_OPTIONS && (function.options.maxBackoff() != 0 || !function.options.rate().isEmpty())) {
-                failToStart(function.name + " has maxBackoff or rate, which need a `palm run` that is newer than release 0.4.0");
-            }
-        }
     }
 
     private void failToStart(String reason) {

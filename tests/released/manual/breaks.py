@@ -1,0 +1,202 @@
+"""The intended breaks of programs that follow the previous release's manual, each with its upgrade step.
+
+The tests in this folder fail for a difference that is not listed here, and for a listed one that does not occur.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Program(NamedTuple):
+    """A script that shows a break. It runs in an empty folder, where `python -m palm` is the same release."""
+
+    source: str
+    before: str
+    """Its whole output on the previous release, where it must succeed."""
+    now: str
+    """A part of its output or error on the working tree."""
+
+
+class Break(NamedTuple):
+    step: str
+    """A sentence of the upgrade step, as in the previous release's section of `docs/upgrading.md`."""
+    removed: tuple[str, ...] = ()
+    """Entries of `interface.txt` that no longer hold: `palm.name`, `palm.name(parameter)` or `run --option`."""
+    failing_tests: tuple[str, ...] = ()
+    """The tests in `runners.py` that fail on the previous release's examples, with the ids that pytest reports."""
+    programs: tuple[Program, ...] = ()
+
+
+STACKED_DECORATORS = """
+import palm
+
+class Bank(palm.RegisteredServer):
+    @palm.function(retries=3)
+    @palm.rpc(at_most_once=True)
+    def charge(self, cents: int) -> int:
+        return cents
+
+print("defined")
+"""
+RESERVED_NAME = """
+import dataclasses, palm
+
+@dataclasses.dataclass
+class Proxy(palm.RegisteredServer):
+    remote: str
+
+print(Proxy("host").remote)
+"""
+OPTIONS = """
+from palm.cli.main import make_parser
+
+command = {!r}.split()
+make_parser(command[:1]).parse_args(command)
+print("accepted")
+"""
+UNKNOWN_PARAMETER = """
+import re, subprocess, sys, httpx
+
+def start(*arguments):
+    command = [sys.executable, "-m", "palm", *arguments]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    started.append(process)
+    announcements = (re.search(r"(?:is ready on |serves at http://)([\\d.:]+)", line) for line in process.stdout)
+    return next(filter(None, announcements))[1]
+
+started = []
+try:
+    registry = start("registry", "--port", "0")
+    gateway = start("gateway", "--port", "0", "--etcd", registry, "--journal", "sqlite:///tasks.db")
+    answer = httpx.post(f"http://{gateway}/enqueue/mail.send?priority=5", timeout=60, trust_env=False)
+    print("status", answer.status_code)
+finally:
+    for process in started:
+        process.kill()
+"""
+OLD_REPLAY_TOKEN = """
+import os
+from palm.testing import explore
+
+os.environ["PALM_REPLAY"] = "0"
+explore(lambda sim: print("replayed"))()
+"""
+SCENARIO = """
+import pathlib, subprocess, sys
+from tests.scenario.fake_cases import CASES
+
+CASES[{!r}].write(pathlib.Path("case"), pays_twice=False)
+print("status", subprocess.call([sys.executable, "-m", "palm", "simulate", "case/pay.yaml"], stdout=sys.stderr))
+"""
+FILE_JOB = """
+import dataclasses, datetime, enum, pyarrow as pa, pyarrow.parquet as pq, palm
+from palm.testing import simulate
+
+@dataclasses.dataclass
+class Row:
+    at: datetime.time
+
+class Colour(enum.Enum):
+    RED = "red"
+
+class Rows(palm.RegisteredServer):
+    def typed(self, row: Row) -> Row:
+        return row
+
+    def same(self, row: dict) -> dict:
+        return row
+
+with simulate(Rows, name="rows") as sim:
+    client, source = sim.client(), sim.folder / "in.parquet"
+"""
+NANOSECONDS_OF_A_TIME = f"""{FILE_JOB}
+    pq.write_table(pa.table({{"at": pa.array([1], pa.time64("ns"))}}), source)
+    print("failed rows:", client.run("job", palm.Files(source), "rows.typed").ledger.failed)
+"""
+NANOSECONDS_OF_A_DURATION = f"""{FILE_JOB}
+    pq.write_table(pa.table({{"took": pa.array([1], pa.duration("ns"))}}), source)
+    client.run("job", palm.Files(source), "rows.same", into=palm.Files(sim.folder / "out.parquet"))
+    print(pq.read_schema(sim.folder / "out.parquet").field("took").type)
+"""
+VALUE_OUTSIDE_AN_ENUM = f"""{FILE_JOB}
+    (sim.folder / "in.csv").write_text("colour\\nblue\\n")
+    source = palm.Files(sim.folder / "in.csv", types={{"colour": Colour}})
+    print("failed rows:", client.run("job", source, "rows.same").ledger.failed)
+"""
+
+BREAKS = {
+    "older names": Break(
+        "Replace the older names of `palm.testing`",
+        removed=(
+            "palm.testing.befall",
+            "palm.testing.fault_scripts(most)",
+            "palm.testing.Harness.told",
+            "palm.testing.payloads(least)",
+            "palm.testing.payloads(most)",
+            "palm.testing.payloads(most_bytes)",
+            "palm.testing.topologies(most_instances)",
+        ),
+    ),
+    "replay tokens": Break(
+        "run the test without its old replay token",
+        programs=(Program(OLD_REPLAY_TOKEN, before="replayed", now="names no release"),),
+    ),
+    "stacked decorators": Break(
+        "Remove any that you do not want, or that conflict",
+        programs=(Program(STACKED_DECORATORS, before="defined", now="has at_most_once and retries=3"),),
+    ),
+    "reserved names": Break(
+        "give it a default value or rename it",
+        programs=(Program(RESERVED_NAME, before="host", now="Proxy.remote, which collides"),),
+    ),
+    "abbreviations": Break(
+        "Write command options in full",
+        programs=(
+            Program(OPTIONS.format("run shop.py --work 2"), before="accepted", now="unrecognized arguments: --work"),
+            Program(OPTIONS.format("check shop.py --only"), before="accepted", now="--only: expected one argument"),
+        ),
+    ),
+    "query parameters": Break(
+        "Remove query parameters of your own from requests to the gateway",
+        programs=(Program(UNKNOWN_PARAMETER, before="status 202", now="status 400"),),
+    ),
+    "fakes with common data": Break(
+        "name both as `module:name`",
+        programs=(Program(SCENARIO.format("two-services-with-common-list"), before="status 0", now="both use `keys`"),),
+    ),
+    "programs with common data": Break(
+        "create the variable in the program's function",
+        programs=(Program(SCENARIO.format("programs-with-common-variable"), before="status 0", now="both use `mine`"),),
+    ),
+    "cached connections": Break(
+        "open a new connection in each function",
+        programs=(
+            Program(SCENARIO.format("connection-cached-in-global"), before="status 0", now="open a new connection"),
+        ),
+    ),
+    "fakes that write on import": Break(
+        "share a file that writes on import",
+        programs=(
+            Program(SCENARIO.format("two-services-write-to-sqlite-on-import"), before="status 0", now="changes rows"),
+        ),
+    ),
+    "late imports": Break(
+        "import it at the top of the fake's file",
+        programs=(
+            Program(SCENARIO.format("late-import-after-a-program"), before="status 0", now="import it at the top"),
+        ),
+    ),
+    "nanoseconds of times": Break(
+        "Declare the field as `str`, and shorten it in the function",
+        programs=(Program(NANOSECONDS_OF_A_TIME, before="failed rows: 0", now="failed rows: 1"),),
+    ),
+    "nanoseconds of durations": Break(
+        "gets `duration[ns]` from new jobs",
+        programs=(Program(NANOSECONDS_OF_A_DURATION, before="string", now="duration[ns]"),),
+    ),
+    "enums": Break(
+        "To let them reach the function, declare the column as `str`",
+        programs=(Program(VALUE_OUTSIDE_AN_ENUM, before="failed rows: 0", now="failed rows: 1"),),
+    ),
+}
