@@ -14,6 +14,7 @@ export class Message {
   #worker;
   #work;
   #details;
+  #hasUsedProgress = false;
 
   constructor(worker, work, details) {
     this.#worker = worker;
@@ -45,7 +46,10 @@ export class Message {
   }
 
   get store() {
-    return new Store((request) => this.#request(request));
+    return new Store((request) => {
+      this.#worker.flushProgress(); // a checkpoint must not include the increments that follow it
+      return this.#request(request);
+    });
   }
 
   get call() {
@@ -61,6 +65,10 @@ export class Message {
 
   get progress() {
     const { progress } = this.#details.job; // each task has a job of its own
+    if (progress && !this.#hasUsedProgress) {
+      this.#hasUsedProgress = true;
+      this.#worker.sendProgressRead(this.#progressReport());
+    }
     return progress && JSON.parse(new TextDecoder().decode(progress));
   }
 
@@ -73,8 +81,14 @@ export class Message {
         throw new PalmError("BadRequest", `the progress has ${json.length} bytes of JSON, but the limit is ${MAX_PROGRESS_BYTES}`, true);
       }
       job.progress = json;
-      this.#worker.sendProgress(job);
+      this.#hasUsedProgress = true;
+      this.#worker.sendProgress(job, () => this.#progressReport());
     };
+  }
+
+  #progressReport() {
+    const { job, index } = this.#details;
+    return new Writer().bytes(1, job.task).bytes(2, job.progress).bytes(3, this.#work.reference(index));
   }
 
   get log() {

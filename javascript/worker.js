@@ -42,8 +42,8 @@ export class WorkerProcess {
   #outcomePipe;
   #pendingBytes = 0;
   #notifiedAt = 0;
-  /** The jobs of the tasks whose latest progress has not been sent, and the time before which none is. */
-  #unsentProgress = new Set();
+  /** The functions that encode the progress that has not been sent, by their task's job, and the time before which none is. */
+  #unsentProgress = new Map();
   #progressAt = 0;
 
   constructor(functions, options) {
@@ -67,18 +67,23 @@ export class WorkerProcess {
   }
 
   /** Sends a task's progress at once, unless it has just sent a value. A busy loop runs no timers, so this reads the clock too. */
-  sendProgress(job) {
+  sendProgress(job, report) {
     const waitMs = this.#progressAt - performance.now();
     if (waitMs > 0 && !this.#unsentProgress.size) {
-      setTimeout(() => this.#flushProgress(), waitMs).unref();
+      setTimeout(() => this.flushProgress(), waitMs).unref();
     }
-    this.#unsentProgress.add(job);
-    if (waitMs <= 0) this.#flushProgress();
+    this.#unsentProgress.set(job, report);
+    if (waitMs <= 0) this.flushProgress();
   }
 
-  #flushProgress() {
-    for (const job of this.#unsentProgress) {
-      this.#send(PROGRESS, new Writer().bytes(1, job.task).bytes(2, job.progress));
+  /** Tells the instance that a function continues from its checkpoint, so that its increments are counted from there. */
+  sendProgressRead(report) {
+    this.#send(PROGRESS, report.flag(4, true));
+  }
+
+  flushProgress() {
+    for (const [job, report] of this.#unsentProgress) {
+      this.#send(PROGRESS, report());
       this.#unsentProgress.delete(job);
       this.#progressAt = performance.now() + this.settings.progressPauseMs;
     }
@@ -150,7 +155,7 @@ export class WorkerProcess {
   async #runConcurrentCall(work) {
     const startedAt = performance.now();
     const outcomes = await this.#callNext(work);
-    this.#flushProgress();
+    this.flushProgress();
     const tookNs = Math.round((performance.now() - startedAt) * 1e6);
     this.#send(FINISHED, new Writer().number(1, work.number).bytes(2, outcomes).number(3, tookNs));
   }
@@ -159,7 +164,7 @@ export class WorkerProcess {
     this.#notifiedAt = performance.now();
     while (this.#claimCall()) {
       const outcomes = await this.#callNext(work);
-      this.#flushProgress();
+      this.flushProgress();
       this.#writeOutcomes(outcomes);
       if (performance.now() - this.#notifiedAt > NOTIFY_INTERVAL_MS) {
         this.#notify();

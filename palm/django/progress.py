@@ -107,7 +107,7 @@ class _Uncommitted(UnlessUndone):
     def __call__(self) -> None:
         self._uncommitted -= 1
         if not self._uncommitted:
-            self._message.set_progress(decode_progress(self.encoded))
+            self._message._set_checkpoint(self.encoded)
 
 
 def _open_blocks() -> list[Any]:

@@ -172,8 +172,12 @@ def _run_until_finished(
                     server.mark(line.mark)
                 else:
                     server.log.log(line.level, "%s", line.text)
-            case Progress() as progress if invocation := _works()[0].invocation:
-                invocation.report_progress(*progress)
+            case Progress(fence, stage, value, _, is_read):
+                work = _works()[0]
+                if is_read:
+                    work.resume(work.index)
+                elif work.invocation is not None:
+                    work.invocation.report_progress(fence, stage, work.checkpoint_of(work.index, value))
             case Yielded() as early if not is_closed:
                 streamed += 1
                 try:

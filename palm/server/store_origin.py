@@ -85,15 +85,12 @@ def _next_increment(work: Work, key: str, message: object) -> int:
     increment gets the same id.
 
     The id is a hash of the message's identity, the key, and the number of times that this call of the function has
-    incremented the key.
+    incremented the key, including those before the checkpoint from which it continues.
     """
-    if work.increments is None or work.increments[0] != (work.index, work.event_id):
-        work.increments = (work.index, work.event_id), {}
-    counts = work.increments[1]
-    counts[key] = counts.get(key, 0) + 1
+    count = work.increment_counts(work.index).add(key)
     item = work.batch.sequences[work.index]
     part = [(step.stage, step.position) for step in path_of(item)]  # omits `fork`, which changes on a retry
-    return int.from_bytes(_digest(message, part, int(work.batch.header.task), key, counts[key])[:8])
+    return int.from_bytes(_digest(message, part, int(work.batch.header.task), key, count)[:8])
 
 
 def _origin_of(work: Work) -> Origin:

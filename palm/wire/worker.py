@@ -151,7 +151,7 @@ def _job_message(header: Header, metadata: Metadata) -> pb.Job:
         id=metadata.id,
         id_offset=metadata.id_offset,
         task=metadata.fence and stage.to_bytes(_STAGE_BYTES) + metadata.fence,
-        progress=metadata.progress if metadata.progress_stage == stage else None,
+        progress=metadata.progress.rstrip() if metadata.progress_stage == stage else None,
         overtime_s=header.overtime_s,
     )
 
@@ -281,14 +281,17 @@ def _decode_message(body: bytes) -> WorkerMessage:
                 return Yielded(source, yielded.index, (yielded.output, yielded.result))
             return Yielded(source, yielded.index, yielded.result)
         case "progress" if len(message.progress.value) <= MAX_PROGRESS_BYTES:
-            task = message.progress.task
-            stage = int.from_bytes(task[:_STAGE_BYTES])
-            fence = task[_STAGE_BYTES:]
-            return Progress(fence, stage, message.progress.value)
+            return _decode_progress(message.progress)
         case "finished":
             finished = message.finished
             return Finished(finished.work, decode_outcomes(bytearray(), finished.ended), finished.took_ns)
     raise BadFrame("a worker process sent a message that this release does not know")
+
+
+def _decode_progress(progress: pb.Progress) -> Progress:
+    stage, fence = int.from_bytes(progress.task[:_STAGE_BYTES]), progress.task[_STAGE_BYTES:]
+    source = MessageRef(progress.message.work, progress.message.index) if progress.HasField("message") else None
+    return Progress(fence, stage, progress.value, source, progress.is_read)
 
 
 def _decode_request(request: pb.Ask) -> FunctionRequest:

@@ -184,6 +184,9 @@ class Progress(NamedTuple):
     fence: bytes
     stage: int
     value: bytes
+    message: MessageRef | None = None
+    is_read: bool = False
+    """Whether the function has instead read its stored checkpoint, and so continues from there."""
 
 
 AdapterMessage = Native | FunctionRequest | Logged | Yielded | Progress

@@ -215,12 +215,16 @@ class Yielded(_message.Message):
     def __init__(self, message: _Optional[_Union[MessageRef, _Mapping]] = ..., index: _Optional[int] = ..., result: _Optional[bytes] = ..., output: _Optional[str] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("task", "value")
+    __slots__ = ("task", "value", "message", "is_read")
     TASK_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    IS_READ_FIELD_NUMBER: _ClassVar[int]
     task: bytes
     value: bytes
-    def __init__(self, task: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
+    message: MessageRef
+    is_read: bool
+    def __init__(self, task: _Optional[bytes] = ..., value: _Optional[bytes] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., is_read: bool = ...) -> None: ...
 
 class Finished(_message.Message):
     __slots__ = ("work", "ended", "took_ns")

@@ -133,6 +133,20 @@ public class Table implements Lifecycle {
         return checkpoint == null ? -1 : checkpoint;
     }
 
+    @PalmFunction(retries = 1, backoff = 0.01)
+    public long tallies(int rows) {
+        Integer checkpoint = Palm.progress(Integer.class);
+        long total = 0;
+        for (int row = checkpoint == null ? 0 : checkpoint; row < rows; row++) {
+            total = Palm.store().increment(Message.current().id());
+            if (checkpoint == null && row == 5) {
+                throw new Retry("later");
+            }
+            Palm.setProgress(row + 1);
+        }
+        return total;
+    }
+
     @PalmFunction(retries = 1, backoff = 0.01, retryOn = IOException.class)
     public String insists(String text) {
         throw new Retry(text);

@@ -51,6 +51,15 @@ const functions = {
     for (let row = 1; row <= Number(rows); row++) setProgress(checkpoint === undefined ? row : `ñ ${row}`);
     return tries === 1 ? fail(new Retry("later")) : String(checkpoint ?? -1);
   }, { retries: 1, backoffMs: 10 }),
+  tallies: text(async (rows, { progress: checkpoint, setProgress, store, id }) => {
+    let total;
+    for (let row = checkpoint ?? 0; row < Number(rows); row++) {
+      total = await store.increment(id);
+      if (checkpoint === undefined && row === 5) throw new Retry("later");
+      setProgress(row + 1);
+    }
+    return String(total);
+  }, { retries: 1, backoffMs: 10 }),
   insists: text((reason) => fail(new Retry(reason)), { retries: 1, backoffMs: 10, retryOn: never }),
   unretried: text((reason) => fail(new Retry(reason, { delayMs: 0 }))),
   capped: text((reason, { tries }) => (tries <= 20 ? fail(new Error(reason)) : String(tries)), { retries: 20, backoffMs: 5, maxBackoffMs: 5 }),

@@ -100,6 +100,16 @@ class Table(palm.RegisteredServer):
             raise palm.Retry("later")
         return -1 if checkpoint is None else checkpoint
 
+    @palm.function(retries=1, backoff=0.01, process=True)
+    def tallies(self, rows: int) -> int:
+        checkpoint = self.message.progress
+        for row in range(checkpoint or 0, rows):
+            total = self.store.increment(self.message.id)
+            if checkpoint is None and row == 5:
+                raise palm.Retry("later")
+            self.message.set_progress(row + 1)
+        return total
+
     @palm.function(retries=1, backoff=0.01, retry_on=KeyError)
     def insists(self, text: str) -> str:
         raise palm.Retry(text)

@@ -99,6 +99,8 @@ def check_checkpoint(perform: Perform, server: str, rows: int) -> None:
     """The function sets its progress for each row, fails once, and returns the checkpoint of its second try."""
     id = perform("enqueue", f"{server}.resumes", payload=str(rows))
     assert (perform("result", id), perform("progress", id)) == (str(rows), f"ñ {rows}")
+    # This one increments a counter for each row, and fails between an increment and its checkpoint.
+    assert perform("result", perform("enqueue", f"{server}.tallies", payload="8")) == "8"
 
 
 def in_python(client: Client, action: str, name: str, payload: str = "", timeout: int = 60, **options: Any) -> Any:

@@ -152,7 +152,8 @@ class Store(_StoreBase):
 
         The store recognizes a repeat by the message, the key, and how often that run has already incremented the key. A
         task is one message through all its retries and replays, and so is a record of a named job, however often the
-        job is resumed. A repeated call, including a nested one, is a new message.
+        job is resumed. A repeated call, including a nested one, is a new message. If a task reads
+        `self.message.progress`, it continues with the counts that it had when it set that checkpoint.
 
         The store remembers each increment until its message has finished, and may then refuse further increments for
         that message. It remembers at most 100,000 increments of 16,384 jobs and discards the oldest, which is the only

@@ -364,11 +364,11 @@ class WorkerDriver:
                     self._poller.remove_reader(self._connection.outcomes_reader)
             case Finished():
                 self._on_finished(message)
-            case Native() | Progress():
+            case Native():
                 self._events.on_message(message, None)
             case Logged():
                 self._events.on_message(message, self._context_of_mark(message) if message.mark else None)
-            case FunctionRequest() | Yielded():
+            case FunctionRequest() | Yielded() | Progress():
                 self._events.on_message(message, self._context(message.message))
             case ServerDescription():
                 self.send(self._codec.init_message())

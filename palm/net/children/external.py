@@ -272,7 +272,12 @@ class ExternalAdapter:
                 parent.on_marked(message.mark, None, -1)
             return
         if isinstance(message, Progress):
-            parent.on_progress(*message)
+            if context is None:
+                parent.on_progress(message.fence, message.stage, message.value)
+            elif message.is_read:
+                context.resume(context.index)
+            else:
+                parent.on_progress(message.fence, message.stage, context.checkpoint_of(context.index, message.value))
             return
         if isinstance(message, Yielded):
             if context is not None and self._outcomes.streams(context.batch.header):

@@ -19,6 +19,7 @@ from palm.core.message import Batch, Header, Status
 from palm.errors import BadRequest
 from palm.payloads.json_codec import encode_json
 from palm.ports.child import UNCOMMITTED_END
+from palm.runtime.user_code.increment_counts import IncrementCounts, value_in
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.wire.metadata import MAX_PROGRESS_BYTES, decode_progress, metadata_of
 from palm.wire.source_record import Record, decode_record
@@ -78,7 +79,7 @@ class Work(Struct):
     """The object that reports whether a message has been cancelled."""
     first_called_at: int = 0
     """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""
-    increments: tuple[tuple[int, str], dict[str, int]] | None = None
+    increments: tuple[tuple[int, str], IncrementCounts] | None = None
     """A pair that describes the last message that incremented counters in the key-value store. The first item is the
     message's index and `event_id`, and the second is the number of times that the message incremented each key.
     """
@@ -107,7 +108,7 @@ class Work(Struct):
     nested_calls: dict[int, NestedCalls] | None = None
     """The calls that the function has made, by the index of their message."""
     progress: dict[int, bytes] | None = None
-    """The last values of `set_progress`, by the index of their message."""
+    """The last checkpoints of `set_progress`, by the index of their message."""
     close_if_abandoned: Callable[[], None] | None = None
     """For a `def` live generator, what a wait without an end must call periodically. It may raise GeneratorExit."""
 
@@ -127,6 +128,31 @@ class Work(Struct):
         if self.nested_calls is None:
             self.nested_calls = {}
         return self.nested_calls.get(index) or self.nested_calls.setdefault(index, NestedCalls())
+
+    def increment_counts(self, index: int) -> IncrementCounts:
+        """Return this message's counts, which are kept only while it is the current one."""
+        message = index, self.event_id
+        if self.increments is not None and self.increments[0] == message:
+            return self.increments[1]
+        counts = IncrementCounts()
+        if index == self.index:
+            self.increments = message, counts
+        return counts
+
+    def checkpoint_of(self, index: int, value: bytes) -> bytes:
+        """Return the checkpoint to store for a progress value that this message sets now."""
+        return value if self.increments is None else self.increment_counts(index).append_to(value)
+
+    def stored_checkpoint(self, index: int) -> bytes:
+        """Return the checkpoint with which this message's task was claimed, or b"" if its stage had none."""
+        metadata = metadata_of(self.batch, index)
+        return metadata.progress if metadata.progress_stage == self.batch.header.stage + metadata.first_stage else b""
+
+    def resume(self, index: int) -> bytes:
+        """Continue counting increments from the stored checkpoint, which the function is reading, and return it."""
+        if checkpoint := self.stored_checkpoint(index):
+            self.increment_counts(index).restore(checkpoint)
+        return checkpoint
 
     def narrow_batch(self, works: Sequence[Work]) -> None:
         """Keep only these messages in a batch call. The object stays the same, because cancellations are sent to it."""
@@ -406,8 +432,11 @@ class Envelope:
 
         A later try of a background task starts with the last value that its stage has stored, so it can serve as a
         checkpoint. If a replay has changed the stage's input, it starts with None.
+
+        A try that reads this is taken to continue from it, so its further calls of `store.increment` count as the ones
+        after that checkpoint. A try that does not read it is taken to start from the top.
         """
-        return decode_progress(self._checkpoint())
+        return decode_progress(value_in(self._own_checkpoint() or self._work.resume(self._index)))
 
     def set_progress(self, value: Any) -> None:
         """Report a background task's progress, which `Task.info` shows within about two seconds.
@@ -422,26 +451,27 @@ class Envelope:
             palm.errors.BadRequest: The value is too large.
             TypeError: The value cannot be encoded as JSON.
         """
-        work, encoded = self._work, self._encode_progress(value)
-        if encoded is None:
-            return
-        if work.progress is None:
-            work.progress = {}
-        work.progress[self._index] = encoded
-        self._report_progress(encoded)
-
-    def _show_progress(self, value: Any) -> bytes | None:
-        """Report progress that a transaction may yet roll back, and keep the checkpoint. Returns the value's JSON."""
         encoded = self._encode_progress(value)
         if encoded is not None:
-            self._report_progress(encoded + UNCOMMITTED_END + self._checkpoint())
-        return encoded
+            self._set_checkpoint(self._work.checkpoint_of(self._index, encoded))
 
-    def _checkpoint(self) -> bytes:
-        if self._work.progress and self._index in self._work.progress:
-            return self._work.progress[self._index]
-        metadata = metadata_of(self._work.batch, self._index)
-        return metadata.progress if metadata.progress_stage == self.stage else b""
+    def _set_checkpoint(self, checkpoint: bytes) -> None:
+        if self._work.progress is None:
+            self._work.progress = {}
+        self._work.progress[self._index] = checkpoint
+        self._report_progress(checkpoint)
+
+    def _show_progress(self, value: Any) -> bytes | None:
+        """Report progress that a transaction may yet roll back, and return the checkpoint to set after its commit."""
+        encoded = self._encode_progress(value)
+        if encoded is None:
+            return None
+        committed = self._own_checkpoint() or self._work.stored_checkpoint(self._index)
+        self._report_progress(encoded + UNCOMMITTED_END + committed)
+        return self._work.checkpoint_of(self._index, encoded)
+
+    def _own_checkpoint(self) -> bytes | None:
+        return self._work.progress.get(self._index) if self._work.progress else None
 
     def _encode_progress(self, value: Any) -> bytes | None:
         """Return the value's JSON, or None if the message is not a task."""

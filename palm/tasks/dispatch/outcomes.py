@@ -13,10 +13,13 @@ from palm.tasks.blocking import expired_error
 from palm.tasks.dispatch.progress import DIGEST_BYTES, FENCE
 from palm.tasks.records import Lane
 from palm.wire.failure import decode_failure
-from palm.wire.metadata import encode_task_metadata
+from palm.wire.metadata import MAX_METADATA_BYTES, encode_task_metadata
 
 ClaimId = tuple[int, int]
 """A task's row number and the claim's serial number, which its dispatcher never uses again."""
+
+_MAX_SENT_BYTES = MAX_METADATA_BYTES - 256
+"""The room for a task's headers, id and checkpoint in a message to another instance."""
 
 
 class Claim(NamedTuple):
@@ -72,6 +75,8 @@ class Claim(NamedTuple):
         fence, checkpoint = FENCE.pack(self.number, self.claimed_at, self.crashes), self.checkpoint
         if is_local and self.lane.stage:  # another instance may run further stages
             fence += self._input_digest()
+        if checkpoint and not is_local and len(self.metadata + self.id.encode() + checkpoint) > _MAX_SENT_BYTES:
+            checkpoint = None  # without its counts of increments it would lose some, so the stage starts from the top
         # Concatenating encoded protobuf messages merges their fields.
         return self.metadata + encode_task_metadata(
             id=self.id,

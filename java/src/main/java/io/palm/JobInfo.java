@@ -20,6 +20,8 @@ final class JobInfo {
     byte[] task = {};
     /** The task's last progress, as JSON. Each task has a JobInfo of its own. */
     byte[] progress = {};
+    /** Whether the function has read or set its progress. */
+    boolean hasUsedProgress;
     long overtimeSeconds;
     private String id = "";
     private Long idOffset;

@@ -120,13 +120,22 @@ public final class Palm {
             throw new PalmException.BadRequest("the progress has " + json.length + " bytes of JSON, but the limit is " + ProgressSender.MAX_BYTES, true);
         }
         job.progress = json;
-        Worker.current().progress.add(job, Worker.current().settings().progressPauseMicros());
+        job.hasUsedProgress = true;
+        Worker.current().progress.add(work, Worker.current().settings().progressPauseMicros());
     }
 
     /** Returns the task's last progress, or null. A later try starts with the last stored value, which is its checkpoint. */
     public static <T> T progress(Class<T> type) {
         Work work = Work.CURRENT.get();
-        return work == null ? null : ProgressSender.read(work.firstJob().progress, type);
+        if (work == null) {
+            return null;
+        }
+        JobInfo job = work.firstJob();
+        if (!job.hasUsedProgress && job.progress.length > 0) {
+            job.hasUsedProgress = true;
+            Worker.current().progress.sendRead(work);
+        }
+        return ProgressSender.read(job.progress, type);
     }
 
     /** Writes a line to the instance's log, tagged with the current message. */

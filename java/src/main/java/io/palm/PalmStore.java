@@ -82,6 +82,7 @@ public final class PalmStore {
     /** Adds {@code amount} to a counter. {@code ttl} applies only if this creates the counter. */
     public long increment(String key, long amount, Duration ttl) {
         byte[] decimal = Long.toString(amount).getBytes(StandardCharsets.UTF_8);
+        Worker.current().progress.flush(); // a checkpoint that was set earlier must not include this increment
         return Long.parseLong(text(request(Request.INCREMENT, key).value(decimal).ttl(millis(ttl)).send().values().get(0)));
     }
 

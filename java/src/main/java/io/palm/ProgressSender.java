@@ -12,7 +12,7 @@ final class ProgressSender {
     static final int MAX_BYTES = 4096;
 
     private final InstanceConnection connection;
-    private final Map<JobInfo, byte[]> unsent = new LinkedHashMap<>();
+    private final Map<JobInfo, Writer> unsent = new LinkedHashMap<>();
     private volatile boolean isPausing;
 
     ProgressSender(InstanceConnection connection) {
@@ -28,14 +28,19 @@ final class ProgressSender {
         }
     }
 
-    synchronized void add(JobInfo job, long pauseMicros) {
-        unsent.put(job, job.progress);
+    /** Tells the instance that the function continues from its checkpoint, so that its increments are counted from there. */
+    void sendRead(Work work) {
+        connection.send(InstanceConnection.PROGRESS, report(work).number(4, 1));
+    }
+
+    synchronized void add(Work work, long pauseMicros) {
+        unsent.put(work.firstJob(), report(work));
         if (!isPausing) {
             sendAndPause(pauseMicros);
         }
     }
 
-    /** Sends the latest values now. Call this before an outcome is sent. */
+    /** Sends the latest values now. Call this before an outcome or an increment is sent. */
     void flush() {
         if (isPausing) { // otherwise nothing is waiting
             send();
@@ -52,7 +57,12 @@ final class ProgressSender {
     }
 
     private synchronized void send() {
-        unsent.forEach((job, value) -> connection.send(InstanceConnection.PROGRESS, new Writer().bytes(1, job.task).bytes(2, value)));
+        unsent.values().forEach(report -> connection.send(InstanceConnection.PROGRESS, report));
         unsent.clear();
+    }
+
+    private static Writer report(Work work) {
+        JobInfo job = work.firstJob();
+        return new Writer().bytes(1, job.task).bytes(2, job.progress).message(3, work.reference());
     }
 }
