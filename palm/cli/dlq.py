@@ -23,6 +23,7 @@ from palm.cli.parser import CommandParser
 from palm.cli.ps import format_age
 from palm.client.client import Client
 from palm.client.connection import dead_letters_in
+from palm.client.dead_letter_replay import Replay, plan_replays
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
 from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, route_as_json
@@ -39,9 +40,15 @@ def add_arguments(parser: CommandParser) -> None:
     _add_store_options(show)
 
     replay = subcommands.add_parser(
-        "replay", help="resend dead letters, print the results and remove those that succeed"
+        "replay", help="resume dead letters at their failed stage, print the results and remove those that succeed"
     )
     _add_selection_arguments(replay)
+    replay.add_argument(
+        "--resume",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="resume at the failed stage; --no-resume starts from the first stage",
+    )
     replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="seconds to wait for each result")
     add_header_option(replay)
     add_wait_option(replay)
@@ -146,14 +153,17 @@ class _ReplayTotals(NamedTuple):
 
 def _replay(args: argparse.Namespace) -> int:
     """Replay the selected dead letters. Returns exit code 0 if all were delivered, and 1 otherwise."""
-    routes: dict[str, list[StoredDeadLetter]] = {}
-    for stored in _selected_letters(args):
-        routes.setdefault(json.dumps([route_as_json(stored.letter.route), stored.headers]), []).append(stored)
-    total = _ReplayTotals([], [], {}, [])
+    registry = {name: value for name in ("etcd", "user", "ca", "cert", "key") if (value := getattr(args, name))}
+    replays, refusals = plan_replays(_store(args), _selected_letters(args), resume=args.resume, **registry)
+    routes: dict[str, list[Replay]] = {}
+    for replay in replays:
+        routes.setdefault(json.dumps([route_as_json(replay.route), replay.stored.headers]), []).append(replay)
+    hint = ", with your --header options" if args.headers else ""  # they are not repeated, because they may be tokens
+    total = _ReplayTotals([], [], {id: f"{refusal}{hint}" for id, refusal in refusals.items()}, [])
     with open_client(args, wait=args.wait) as client:
-        for letters in routes.values():
+        for group in routes.values():
             try:
-                _replay_route(client, letters, args, total)
+                _replay_route(client, group, args, total)
             finally:
                 _store(args).remove(total.delivered + total.dead_again)
     if args.json:
@@ -166,17 +176,13 @@ def _replay(args: argparse.Namespace) -> int:
     return 0 if not (total.dead_again or total.failed) else 1
 
 
-def _replay_route(
-    client: Client, letters: list[StoredDeadLetter], args: argparse.Namespace, total: _ReplayTotals
-) -> None:
+def _replay_route(client: Client, replays: list[Replay], args: argparse.Namespace, total: _ReplayTotals) -> None:
     """Replay dead letters that have the same route and headers as one job.
 
     If the whole job fails, all of the dead letters are kept, because it is unknown which of them were delivered.
     """
-    headers = {**letters[0].headers, **dict(args.headers)}
-    job = client.job(
-        [stored.letter.payload for stored in letters], letters[0].letter.route, errors="yield", headers=headers
-    )
+    headers = {**replays[0].stored.headers, **dict(args.headers)}
+    job = client.job([replay.payload for replay in replays], replays[0].route, errors="yield", headers=headers)
     errors: dict[int, PalmError] = {}
     for result in client.submit(job, timeout=args.timeout):
         if isinstance(result, MessageFailed) and result.sequence is not None:
@@ -188,7 +194,7 @@ def _replay_route(
         else:
             sys.stdout.buffer.write((escape_payload(result) if sys.stdout.isatty() else result) + b"\n")
     sys.stdout.buffer.flush()
-    for sequence, stored in enumerate(letters):
+    for sequence, (stored, _, _) in enumerate(replays):
         error = errors.get(sequence)
         if error is None:
             total.delivered.append(stored.id)

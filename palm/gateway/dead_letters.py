@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from http import HTTPStatus
 from typing import Any
 
 from aiohttp import web
 
 from palm.client.aclient import AsyncClient
-from palm.core.route import parse_route
+from palm.client.dead_letter_replay import plan_replays
+from palm.core.route import RouteText, parse_route
 from palm.errors import DeadLettered
 from palm.gateway import request_params
+from palm.gateway.problems import RequestRejected
 from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 
 PREVIEW_BYTES = 10_000
@@ -37,12 +40,15 @@ class DeadLetterRoutes:
         await asyncio.to_thread(self._store.remove, [stored.id])
         return web.Response(status=204)
 
+    @request_params.query_parameters("resume")
     async def replay(self, request: web.Request) -> web.Response:
-        """`POST /dead-letters/ID/replay`: send the message again, and delete the dead letter if the message
-        succeeds.
-        """
-        stored = await self._load(request)
-        job = self._client.job([stored.letter.payload], stored.letter.route, headers=stored.headers)
+        """`POST /dead-letters/ID/replay`: resume the message, and delete the dead letter if it succeeds."""
+        resume, stored = request_params.switch(request, "resume"), await self._load(request)
+        replays, refusals = await asyncio.to_thread(plan_replays, self._store, [stored], resume=resume)
+        if refusals:
+            raise RequestRejected(HTTPStatus.CONFLICT, str(refusals[stored.id]))
+        [(_, route, payload)] = replays
+        job = self._client.job([payload], route, headers=stored.headers)
         timeout_s = request_params.timeout(request, self._timeout_s)
         count, first = 0, b""
         try:
@@ -54,7 +60,7 @@ class DeadLetterRoutes:
             await asyncio.to_thread(self._store.remove, [stored.id])  # the client has saved a new dead letter
             raise
         await asyncio.to_thread(self._store.remove, [stored.id])
-        return web.json_response({"results": count, "first": _preview(first)})
+        return web.json_response({"results": count, "first": _preview(first), "route": _route_text(route)})
 
     async def _load(self, request: web.Request) -> StoredDeadLetter:
         [stored] = await asyncio.to_thread(self._store.get, [int(request.match_info["id"])])
@@ -66,10 +72,14 @@ def as_dict(stored: StoredDeadLetter) -> dict[str, Any]:
     return {
         "id": stored.id,
         "at": stored.at_s,
-        "route": " → ".join(map(str, parse_route(stored.letter.route))),
+        "route": _route_text(stored.letter.route),
         "bytes": stored.payload_bytes,
         "evidence": stored.letter.evidence,
     }
+
+
+def _route_text(route: RouteText) -> str:
+    return " → ".join(map(str, parse_route(route)))
 
 
 def _preview(payload: bytes) -> str:

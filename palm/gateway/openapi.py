@@ -239,6 +239,7 @@ def _task_paths() -> Json:
 
 def _operator_paths() -> Json:
     letter = [_parameter("path", "id", "The id that `palm dlq` shows", {"type": "integer"})]
+    replay = [*letter, _switch("resume", "Whether to resume at the failed stage, or else start from the first")]
     instance = [_parameter("path", "id", "The id that GET /instances shows", _STRING)]
     job = [
         _parameter("path", "client", "The part of the job's id before the slash", _STRING),
@@ -253,7 +254,7 @@ def _operator_paths() -> Json:
             "delete": _operation("purge_dead_letter", "Delete a dead letter", None, letter, status="204"),
         },
         "/dead-letters/{id}/replay": {
-            "post": _operation("replay_dead_letter", "Resend a dead letter, and delete it on success", _OBJECT, letter)
+            "post": _operation("replay_dead_letter", "Resend a dead letter, and delete it on success", _OBJECT, replay)
         },
     }
 
@@ -268,6 +269,10 @@ def _monitoring_paths() -> Json:
         "/healthz": {"get": _operation("health", "Check that the gateway is running", _TEXT)},
         "/readyz": {"get": _operation("ready", "Check that the gateway has found its cluster", _TEXT)},
     }
+
+
+def _switch(name: str, description: str) -> Json:
+    return _parameter("query", name, description, {"type": "boolean", "default": True})
 
 
 def _parameter(location: str, name: str, description: str, schema: Json) -> Json:

@@ -68,6 +68,14 @@ def route(request: web.Request, text: str | None = None) -> RouteText:
     return stages
 
 
+def switch(request: web.Request, name: str) -> bool:
+    """Return a query parameter that is `true`, as by default, or `false`."""
+    values = {value.lower() for value in request.query.getall(name, ["true"])}
+    if values not in ({"true"}, {"false"}):
+        raise BadRequest(f"{name} is {', '.join(sorted(values))!r:.80}; it must be true or false")
+    return "true" in values
+
+
 def path_prefix(request: web.Request) -> str:
     """Return the path under which a proxy serves the gateway, from the `X-Forwarded-Prefix` header, or ""."""
     prefix = request.headers.get("X-Forwarded-Prefix", "").rstrip("/")

@@ -7,7 +7,7 @@ from typing import Any, Mapping, Sequence
 from palm import errors
 from palm.core.application_errors import check_status, decode_details, received_error
 from palm.core.client.side_effects import LiveCut, NeverStarted, Repeated
-from palm.core.message import STOPPED, DeadLetterPayload, Failure, Payload, Status
+from palm.core.message import STOPPED, DeadLetterPayload, Failure, Payload, StageInput, Status
 from palm.core.overload import decode_overloaded
 from palm.core.route import Route, RouteText
 from palm.errors import (
@@ -128,11 +128,24 @@ def _expiry_error(subject: str, payload: Payload) -> DeadlineExpired:
 
 def evidence_of(payload: Payload) -> str:
     """Return the reason why a message was dead-lettered, as text."""
+    failure = _failure_in(payload)
+    return (failure.text if failure else "") or "the instances that ran it died, or none answered"
+
+
+def stage_inputs_of(sequences: Sequence[int], payloads: list[Payload]) -> dict[int, StageInput]:
+    """Return the known inputs of the stages at which the dead letters among these outcomes failed, by sequence."""
+    return {
+        sequence: failure.stage_input
+        for sequence, payload in zip(sequences, payloads, strict=True)
+        if isinstance(payload, DeadLetterPayload) and (failure := _failure_in(payload)) and failure.stage_input
+    }
+
+
+def _failure_in(payload: Payload) -> Failure | None:
     failure = payload.failure if isinstance(payload, DeadLetterPayload) else payload
     if isinstance(failure, bytes):
-        failure = decode_failure(failure)
-    text = failure.text if isinstance(failure, Failure) else ""
-    return text or "the instances that ran it died, or none answered"
+        return decode_failure(failure)
+    return failure if isinstance(failure, Failure) else None
 
 
 def dead_letters_of(

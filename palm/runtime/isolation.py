@@ -18,7 +18,8 @@ from palm.core.delivery.quarantine import (
     dead_instances_at_target,
     needs_isolation,
 )
-from palm.core.message import Batch, Has
+from palm.core.delivery.stage_inputs import stage_input_of
+from palm.core.message import Batch, Has, StageInput
 from palm.ports.host import Host
 from palm.runtime.run_queue import RunQueue, WaitingGroup
 from palm.wire.control import encode_control
@@ -27,6 +28,12 @@ NOTICE_DELAY_NS = 50_000_000
 """The delay between notifying a client that its suspected poison message is about to run, and running that message. The
 delay lets the notification be sent before the message has a chance to crash this process.
 """
+
+MAX_INPUT_BYTES = 15 << 20
+"""The largest input that a notification carries. It must fit in a control message."""
+
+DELAY_PER_BYTE_NS = 100
+"""The further delay for sending that input, which is enough at 10 MB/s."""
 
 
 def must_run_alone(batch: Batch) -> bool:
@@ -126,14 +133,26 @@ class Isolation:
         if suspect.accepted.run_queue.is_full:
             return False
         self._notify(suspect, has_ended=False)
-        self._starts_at = now + NOTICE_DELAY_NS
+        self._starts_at = now + NOTICE_DELAY_NS + DELAY_PER_BYTE_NS * self._send_input(suspect)
         self._wake_at(self._starts_at)
         return True
 
-    def _notify(self, suspect: WaitingGroup, *, has_ended: bool) -> None:
+    def _send_input(self, suspect: WaitingGroup) -> int:
+        """Send the client the input for the message's dead letter, and return its size.
+
+        It has a notification of its own, so that the crash counts even if the input does not arrive in time.
+        """
+        batch = suspect.accepted.invoke.batch
+        stage_input = stage_input_of(batch, 0) if len(batch) == 1 and len(batch.header.route) > 1 else None
+        if stage_input is None or len(stage_input.payload) > MAX_INPUT_BYTES:
+            return 0
+        self._notify(suspect, has_ended=False, stage_input=stage_input)
+        return len(stage_input.payload)
+
+    def _notify(self, suspect: WaitingGroup, *, has_ended: bool, stage_input: StageInput | None = None) -> None:
         batch = suspect.accepted.invoke.batch
         job, sequences = batch.header.job, tuple(dict.fromkeys(map(int, batch.sequences)))
-        notice = Has(job.incarnation, job.number, sequences, alone=True, ended=has_ended)
+        notice = Has(job.incarnation, job.number, sequences, alone=True, ended=has_ended, stage_input=stage_input)
         self._host.transport.send(job.client, (encode_control(notice),))
 
     def _wake_at(self, *times: int) -> None:

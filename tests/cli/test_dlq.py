@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from palm import Client, DeadLettered
 from palm.cli.main import main
+from palm.core.message import StageInput
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from palm.wire.metadata import encode_metadata
+from tests.gateway.conftest import gateway
 from tests.support.cluster import Cluster, cluster, palm
 
 FRAGILE = """
@@ -73,9 +79,31 @@ def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tm
     assert details["payload"] == {"text": ""} and details["evidence"] == entry["evidence"]
     assert details["headers"] == {"a": "b"}
     (tmp_path / "mended").touch()
+    store = DeadLetterStore(folder, "palm")
+    assert store.stage_inputs(store.all()) == {entry["id"]: StageInput(1, b"")}
     replayed = dlq(sick, "replay", str(entry["id"]), *offline)
     assert (replayed.returncode, replayed.stdout) == (0, b"0\n"), replayed.stderr
     assert json.loads(palm("dlq", "ls", "--json", *offline).stdout) == []
+
+
+def test_replay_resumes_or_names_the_command_that_forces_it(sick: Cluster, folder: str, tmp_path: Path) -> None:
+    """The shell and the gateway agree. Letters 1 and 2 have their stage's input, and the others are old."""
+    journal, route = f"sqlite:///{tmp_path}/the journal.db", ["sick.measure", "sick.measure"]
+    store = JournalDeadLetterStore(journal, folder, "palm")
+    letters = [DeadLetter(n, b"long enough", route, "3 instances of sick died") for n in range(5)]
+    store.save("me", 1, letters, stage_inputs=dict.fromkeys([0, 1], StageInput(1, b"abc")))
+    assert len(store.all()) == 5
+    with httpx.Client(base_url=gateway(sick, "--journal", journal).url, timeout=60, trust_env=False) as http:
+        assert http.post("/dead-letters/1/replay").json() == {"results": 1, "first": "3", "route": "sick.measure"}
+        refusal = http.post("/dead-letters/3/replay")
+        assert refusal.status_code == 409
+        assert http.post("/dead-letters/4/replay?resume=false").json()["first"] == "2"
+    completed = dlq(sick, "replay", "--all", "--journal", journal)
+    assert (completed.returncode, completed.stdout) == (1, b"3\n")
+    assert [stored.id for stored in store.all()] == [3, 5]
+    for text in refusal.json()["detail"], completed.stderr.decode():
+        assert sick.palm(*shlex.split(re.findall("`palm (.*?)`", text)[-1])).stdout == b"2\n"
+    assert store.all() == []
 
 
 def test_commands_send_headers_and_a_replay_repeats_them(folder: str, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from tests.support.cluster import cluster
 PATH_VALUES = {"route": "absent.work", "id": "1", "name": "nightly", "client": "ann", "number": "1"}
 QUERY_VALUES = {
     **dict.fromkeys(["id", "after", "key", "unique", "limit", "keep", "delay"], "1"),
-    **dict.fromkeys(["ordered", "duplex", "overlap", "confirmed"], "true"),
+    **dict.fromkeys(["ordered", "duplex", "overlap", "confirmed", "resume", "safe"], "true"),
     **dict.fromkeys(["route", "function"], "absent.work"),
     **dict.fromkeys(["server", "target"], "absent"),
     **dict.fromkeys(["at", "expires"], "2100-01-01T00:00:00Z"),

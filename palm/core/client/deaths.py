@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Sequence
 
 from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
-from palm.core.message import Death, Peer
+from palm.core.message import Death, Peer, StageInput
 
 MAX_EXCUSES = 8
 """The maximum number of instance crashes that may be ignored for one suspected poison message. A crash is not counted
@@ -31,6 +31,8 @@ class Deaths:
         """For each unfinished message, the instances that died while processing it, grouped by server."""
         self._notices: dict[int, dict[Peer, bool]] = {}
         """For each message, the instances that announced running it alone, and whether it has ended there."""
+        self._inputs: dict[int, dict[Peer, StageInput | None]] = {}
+        """For each message, the input in the latest announcement of each of those instances."""
         self._excused: dict[int, set[Peer]] = {}
         self._moved: dict[Peer, set[int]] = {}
         """For each unresponsive instance, the messages that have been resent elsewhere but may still be running on the
@@ -59,10 +61,17 @@ class Deaths:
         dead.append(instance)
         return dead
 
-    def record_notice(self, sequences: Sequence[int], instance: Peer, *, has_ended: bool) -> None:
+    def record_notice(
+        self, sequences: Sequence[int], instance: Peer, *, has_ended: bool, stage_input: StageInput | None = None
+    ) -> None:
         """Record that an instance is about to run these messages alone, or has finished them."""
         for sequence in filter(self.by_message.__contains__, sequences):
             self._notices.setdefault(sequence, {})[instance] = has_ended
+            self._inputs.setdefault(sequence, {})[instance] = stage_input
+
+    def stage_input(self, sequence: int, instance: Peer) -> StageInput | None:
+        """Return the input with which an instance was running the message when it died, if it has announced that."""
+        return self._inputs.get(sequence, {}).get(instance)
 
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
@@ -118,6 +127,7 @@ class Deaths:
                 self.by_message.pop(sequence, None)
         for sequence in sequences if self._notices or self._excused else ():
             self._notices.pop(sequence, None)
+            self._inputs.pop(sequence, None)
             self._excused.pop(sequence, None)
         for moved in self._moved.values():
             moved.difference_update(sequences)

@@ -7,6 +7,7 @@ from typing import Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.quarantine import deaths_at_later_stages
+from palm.core.delivery.stage_inputs import with_stage_input
 from palm.core.effect import Abandon, Effect, Invoke
 from palm.core.event import (
     Finished,
@@ -67,6 +68,9 @@ class Completion:
             self._state.counters.failed += failed - stored  # a task whose retry is stored has not failed yet
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             accepted = self.free_capacity(event.invoke_id, len(statuses), now, count - failed, failed + retried)
+            if Status.DEAD_LETTERED in statuses:
+                outcomes = zip(sequences, payloads, statuses, strict=True)
+                payloads = [with_stage_input(accepted.batch, *outcome) for outcome in outcomes]
             if Status.CANCELLED in statuses or Status.BUSY in statuses:
                 effects = self._return_unfinished(accepted, event, statuses, now)
                 final_indices = [

@@ -2,6 +2,10 @@
 
 Each operation opens its own connection to the file, so any thread or process can use the file. Writes run in a
 background thread, because large payloads can take seconds and the I/O thread must keep sending heartbeats.
+
+The input of a letter's failed stage is a second row with the same `KEY`, whose namespace ends in `INPUTS` and whose
+route is the stage's index. That needs no new column, which a journal's role may lack the right to add, and releases
+that do not know these rows never select them.
 """
 
 from __future__ import annotations
@@ -18,7 +22,8 @@ from pathlib import Path
 from threading import Lock, Thread
 from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence
 
-from palm.core.route import RouteText
+from palm.core.message import StageInput
+from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest
 from palm.wire.metadata import decode_metadata
 
@@ -48,6 +53,9 @@ CREATE TABLE IF NOT EXISTS letter (
 """
 
 COLUMNS = ("at", "namespace", "client", "job", "sequence", "route", "evidence", "payload", "headers")
+
+INPUTS = "/inputs"
+KEY = "at, client, job, sequence"
 
 LetterRow = tuple[float, str, str, int, int, str, str, bytes, str]
 """The columns of the dead letter table, except for the id column."""
@@ -131,7 +139,7 @@ class DeadLetterStore:
         self, folder: str, namespace: str, *, max_letters: int = MAX_LETTERS, max_bytes: int = MAX_BYTES
     ) -> None:
         self.path = Path(folder) / FILE
-        self._namespace = namespace
+        self.namespace = namespace
         self._max_letters = max_letters
         self._max_bytes = max_bytes
 
@@ -140,22 +148,34 @@ class DeadLetterStore:
         """A description of where dead letters are saved, for use in error messages."""
         return str(self.path)
 
+    @property
+    def command_options(self) -> dict[str, str]:
+        """The options, besides the namespace, that `palm dlq` needs to find this store from this environment."""
+        is_default = self.path.parent == Path(default_folder()) and not os.environ.get("PALM_JOURNAL")
+        return {} if is_default else {"dlq": str(self.path.parent)}
+
     def version(self) -> object:
         """Return a value that is cheap to read and changes when dead letters are added or removed."""
         return self.path.stat().st_mtime_ns if self.path.exists() else 0
 
     def save(
-        self, client: str, job: int, letters: Sequence[DeadLetter], metadata_of: Callable[[int], bytes] = lambda _: b""
+        self,
+        client: str,
+        job: int,
+        letters: Sequence[DeadLetter],
+        metadata_of: Callable[[int], bytes] = lambda _: b"",
+        stage_inputs: Mapping[int, StageInput] | None = None,
     ) -> None:
         """Save dead letters on a background thread. This process waits for the write to complete before it reads the
-        dead letter store or exits. `metadata_of` returns the encoded headers for a sequence number.
+        dead letter store or exits. `metadata_of` returns the encoded headers for a sequence number, and
+        `stage_inputs` has the inputs of the failed stages by sequence number.
 
         A write error is only logged, because the job still has its dead letters in memory.
         """
-        common_columns = (time.time(), self._namespace, client, job)
+        now = time.time()
         rows = [
             (
-                *common_columns,
+                *(now, self.namespace, client, job),
                 letter.sequence,
                 json.dumps(route_as_json(letter.route)),
                 letter.evidence,
@@ -163,6 +183,12 @@ class DeadLetterStore:
                 json.dumps(decode_metadata(metadata_of(letter.sequence)).headers),
             )
             for letter in letters
+        ]
+        pipelines = {letter.sequence for letter in letters if len(parse_route(letter.route)) > 1}
+        rows += [
+            (now, self.namespace + INPUTS, client, job, sequence, str(stage), "", payload, "{}")
+            for sequence, (stage, payload) in (stage_inputs or {}).items()
+            if sequence in pipelines
         ]
         _WRITER.add(partial(self._write, rows))
         _WRITER.wait(MAX_WRITE_WAIT_S)
@@ -181,7 +207,11 @@ class DeadLetterStore:
             log.warning("%d dead letters could not be saved in %s: %s", len(rows), self.path, error)
 
     def _evict_oldest(self, connection: sqlite3.Connection) -> None:
-        connection.execute("DELETE FROM letter WHERE id <= (SELECT MAX(id) FROM letter) - ?", (self._max_letters,))
+        connection.execute(
+            "DELETE FROM letter WHERE id <= "
+            "(SELECT id FROM letter WHERE namespace NOT GLOB ? ORDER BY id DESC LIMIT 1 OFFSET ?)",
+            (f"*{INPUTS}", self._max_letters),
+        )
         if self._used_bytes(connection) <= self._max_bytes:
             return  # the whole file is within the limit, so there is no need to sum the payload sizes
         total, *_ = connection.execute("SELECT COALESCE(SUM(LENGTH(payload)), 0) FROM letter").fetchone()
@@ -212,9 +242,16 @@ class DeadLetterStore:
             if letter_id not in known_ids:
                 hint = f"the ids are {min(known_ids)} to {max(known_ids)}" if known_ids else "there are none"
                 raise BadRequest(
-                    f"no dead letter {letter_id} in namespace {self._namespace!r} of {self.location}; {hint}"
+                    f"no dead letter {letter_id} in namespace {self.namespace!r} of {self.location}; {hint}"
                 )
         return [letter for letter_id in sorted(set(ids)) for letter in self._select(True, letter_id)]
+
+    def stage_inputs(self, letters: Sequence[StoredDeadLetter]) -> dict[int, StageInput]:
+        """Return the saved inputs of these letters' failed stages, by the id of the letter."""
+        if self._is_empty:
+            return {}
+        with self._connection() as connection:
+            return read_inputs(lambda *query: connection.execute(*query).fetchall(), "letter", self.namespace, letters)
 
     def remove(self, ids: Sequence[int]) -> int:
         """Delete dead letters and return how many existed. The database file is then compacted, unless another process
@@ -225,8 +262,9 @@ class DeadLetterStore:
             return 0
         with self._connection() as connection:
             with connection:
-                rows = [(letter_id, self._namespace) for letter_id in ids]
+                rows = [(letter_id, self.namespace) for letter_id in ids]
                 count = connection.executemany("DELETE FROM letter WHERE id = ? AND namespace = ?", rows).rowcount
+                connection.execute(*orphan_deletion("letter", self.namespace))
             if count:
                 # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
                 with suppress(sqlite3.OperationalError):
@@ -244,7 +282,7 @@ class DeadLetterStore:
             rows = connection.execute(
                 f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
                 "headers FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
-                (self._namespace, letter_id),
+                (self.namespace, letter_id),
             ).fetchall()
         return list(map(stored_letter, rows))
 
@@ -290,6 +328,28 @@ def _upgrade(connection: sqlite3.Connection, *, read_only: bool) -> None:
 
 def insert_statement(table: str, columns: Sequence[str] = COLUMNS) -> str:
     return f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
+
+
+def read_inputs(
+    query: Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]],
+    table: str,
+    namespace: str,
+    letters: Sequence[StoredDeadLetter],
+) -> dict[int, StageInput]:
+    """Load only the inputs that belong to these letters, because all of them can take hundreds of megabytes."""
+    id_of = {(stored.at_s, stored.client, stored.job, stored.letter.sequence): stored.id for stored in letters}
+    return {
+        id_of[tuple(key)]: StageInput(int(stage), bytes(payload))
+        for id, *key in query(f"SELECT id, {KEY} FROM {table} WHERE namespace = ?", [namespace + INPUTS])
+        if tuple(key) in id_of
+        for stage, payload in query(f"SELECT route, payload FROM {table} WHERE id = ?", [id])
+    }
+
+
+def orphan_deletion(table: str, namespace: str) -> tuple[str, list[str]]:
+    """Return the statement and parameters that delete the inputs whose letters have been deleted."""
+    letters = f"SELECT {KEY} FROM {table} WHERE namespace = ?"
+    return f"DELETE FROM {table} WHERE namespace = ? AND ({KEY}) NOT IN ({letters})", [namespace + INPUTS, namespace]
 
 
 def stored_letter(row: Sequence[Any]) -> StoredDeadLetter:

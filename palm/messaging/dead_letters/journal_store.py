@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import logging
+import os
 from contextlib import closing, suppress
 from functools import cached_property
 from typing import Sequence
 
+from palm.core.message import StageInput
 from palm.errors import BadRequest, PalmError
 from palm.messaging.dead_letters.file_store import (
     COLUMNS,
+    INPUTS,
     MAX_LETTERS,
     DeadLetterStore,
     LetterRow,
     StoredDeadLetter,
     insert_statement,
+    orphan_deletion,
+    read_inputs,
     stored_letter,
 )
 from palm.ports.journal import Journal, Transaction, confirmed_reads, timed_transaction
@@ -55,10 +60,14 @@ class JournalDeadLetterStore(DeadLetterStore):
     def location(self) -> str:
         return f"the journal {self._journal.url}"
 
+    @property
+    def command_options(self) -> dict[str, str]:
+        return {} if self._source == os.environ.get("PALM_JOURNAL") else {"journal": self._journal.url}
+
     def version(self) -> object:
         with timed_transaction(self._journal, None, read_only=True) as tx:
             sql = "SELECT COUNT(*), MAX(id) FROM palm_dead_letters WHERE namespace = ?"
-            return super().version(), tx.execute(sql, [self._namespace])
+            return super().version(), tx.execute(sql, [self.namespace])
 
     def _write(self, rows: Sequence[LetterRow]) -> None:
         try:
@@ -72,10 +81,11 @@ class JournalDeadLetterStore(DeadLetterStore):
                 sql = insert_statement("palm_dead_letters", columns)
                 tx.executemany(sql, [row[: len(columns)] for row in storable])
                 tx.execute(
-                    "DELETE FROM palm_dead_letters WHERE id IN (SELECT id FROM (SELECT id, COUNT(*) OVER newer AS "
-                    "letters, SUM(LENGTH(payload)) OVER newer AS size FROM palm_dead_letters WHERE namespace = ? "
+                    "DELETE FROM palm_dead_letters WHERE id IN (SELECT id FROM (SELECT id, "
+                    "COUNT(*) FILTER (WHERE namespace = ?) OVER newer AS letters, "
+                    "SUM(LENGTH(payload)) OVER newer AS size FROM palm_dead_letters WHERE namespace IN (?, ?) "
                     "WINDOW newer AS (ORDER BY id DESC)) AS totals WHERE letters > ? OR size > ?)",
-                    [self._namespace, self._max_letters, self._max_bytes],
+                    [self.namespace, self.namespace, self.namespace + INPUTS, self._max_letters, self._max_bytes],
                 )
         except PalmError as error:
             logging.getLogger("palm.client").warning("saving %d dead letters in %s: %s", len(rows), self.path, error)
@@ -87,11 +97,18 @@ class JournalDeadLetterStore(DeadLetterStore):
         with confirmed_reads():  # a server that is behind may lack the letter
             return super().get(ids)
 
+    def stage_inputs(self, letters: Sequence[StoredDeadLetter]) -> dict[int, StageInput]:
+        with timed_transaction(self._journal, None, read_only=True) as tx:
+            in_journal = read_inputs(tx.execute, "palm_dead_letters", self.namespace, letters)
+        return super().stage_inputs(letters) | in_journal
+
     def remove(self, ids: Sequence[int]) -> int:
         count = super().remove([id - FILE_ID_OFFSET for id in ids if id > FILE_ID_OFFSET])
         with timed_transaction(self._journal, None) as tx:
             sql = "DELETE FROM palm_dead_letters WHERE id = ? AND namespace = ? RETURNING id"
-            return count + sum(len(tx.execute(sql, [id, self._namespace])) for id in ids if id < FILE_ID_OFFSET)
+            count += sum(len(tx.execute(sql, [id, self.namespace])) for id in ids if id < FILE_ID_OFFSET)
+            tx.execute(*orphan_deletion("palm_dead_letters", self.namespace))
+        return count
 
     def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
         in_file = super()._select(with_payloads, None if letter_id is None else letter_id - FILE_ID_OFFSET)
@@ -100,7 +117,7 @@ class JournalDeadLetterStore(DeadLetterStore):
             rows = tx.execute(
                 f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
                 f"{headers} FROM palm_dead_letters WHERE namespace = ? AND id BETWEEN ? AND ? ORDER BY id",
-                [self._namespace, letter_id or 0, letter_id or FILE_ID_OFFSET],
+                [self.namespace, letter_id or 0, letter_id or FILE_ID_OFFSET],
             )
         return [stored._replace(id=stored.id + FILE_ID_OFFSET) for stored in in_file] + list(map(stored_letter, rows))
 

@@ -7,7 +7,7 @@ from collections import deque
 from palm.core.effect import Deliver
 from palm.core.route import RouteText
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
-from palm.messaging.message_errors import dead_letters_of
+from palm.messaging.message_errors import dead_letters_of, stage_inputs_of
 from palm.runtime.client.engine import ClientEngine
 
 MAX_DEAD_LETTERS = 1_000
@@ -27,4 +27,5 @@ class JobDeadLetters:
         letters = dead_letters_of(outcomes.sequences, outcomes.payloads, outcomes.statuses, self._route_text)
         self.latest.extend(letters)
         if letters and self._store is not None and engine is not None and number is not None:
-            self._store.save(engine.node.peer, number, letters, lambda _: metadata)
+            inputs = stage_inputs_of(outcomes.sequences, outcomes.payloads)
+            self._store.save(engine.node.peer, number, letters, lambda _: metadata, inputs)
