@@ -23,6 +23,7 @@ from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.django_candidates import IS_IN_LANE, Candidate, Candidates
 from palm.tasks.django_rates import Rates, max_burst
 from palm.tasks.names import IS_DJANGO, task_name
+from palm.tasks.pauses import paused_targets
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
 from palm.tasks.transaction import TaskTransaction, first_column
@@ -124,7 +125,7 @@ class DjangoTasks:
             self._prefetching.remove(lane)
             slots = 0
         select_head = self._claims.select_next(tx, f"number, {SIZE}, name, crashes, key_limit", lane, first, count)
-        head, paused = yield from together(select_head, _paused_targets(tx))
+        head, paused = yield from together(select_head, paused_targets(tx.namespace))
         if not head:
             return [], first, inf
         if len(head) > slots:
@@ -153,7 +154,9 @@ class DjangoTasks:
     def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> Queries[float]:
         """Like `Claims.oldest_wait`, for a snoozed task with this name. Other names count only if they can start."""
         values = [tx.namespace, self._instance.name, lane.key]
-        names, paused, _ = yield from together(self._heads(tx, lane), _paused_targets(tx), self._rates.load(tx))
+        names, paused, _ = yield from together(
+            self._heads(tx, lane), paused_targets(tx.namespace), self._rates.load(tx)
+        )
         # The last claim may have begun behind the tasks that are held back, so it cannot tell which they are.
         held_back = self._held_back(tx, lane, [other for other in names if other != name], paused)
         if not held_back:
@@ -302,12 +305,6 @@ class DjangoTasks:
             was_killed = isinstance(outcome, Failed) and not (outcome.is_snooze or is_raised_by_task(outcome.error))
             if was_killed or isinstance(outcome, Crashed):
                 self._instance.host.submit(partial(self.children.report_end, _name_of(outcome.claim), outcome.claim.id))
-
-
-def _paused_targets(tx: TaskTransaction) -> Queries[set[str]]:
-    sql = "SELECT target FROM palm_task_pauses WHERE namespace = ?"
-    rows = yield from query(sql, [tx.namespace])
-    return {target for (target,) in rows}
 
 
 def _name_of(claim: Claim) -> str:

@@ -7,18 +7,20 @@ import time
 from typing import NamedTuple
 
 from palm.runtime.client.running_jobs import duration_text
+from palm.tasks.async_limit import limit_message
 from palm.tasks.commands import palm_command
 from palm.tasks.counts import Backlog
+from palm.tasks.pauses import holding_pauses
 from palm.tasks.records import (
     SCHEDULE_KEY,
+    Lane,
     TaskInfo,
     key_text,
     parse_queue,
-    route_pattern,
 )
 from palm.tasks.states import is_deleted
 from palm.tasks.table import TaskTable, server_of
-from palm.tasks.workers import has_dispatcher, missing_functions
+from palm.tasks.workers import functions_at_limit, has_dispatcher, missing_functions
 
 MAX_HOLDERS = 50
 MAX_NAMED_HOLDERS = 3
@@ -83,12 +85,14 @@ def explain_backlog(table: TaskTable, backlog: Backlog) -> str:
     paused = [target for target in table.paused() if target.partition(".")[0] in ("", backlog.server)]
     running = f"{backlog.dispatchers} dispatcher{'s are' if backlog.dispatchers > 1 else ' is'} running"
     pauses = [paused_message(table, target) for target in paused]
-    return "; ".join([running, *pauses, *missing_functions(table, backlog.server).values()])
+    limits = map(limit_message, functions_at_limit(table, backlog.server))
+    return "; ".join([running, *pauses, *limits, *missing_functions(table, backlog.server).values()])
 
 
 def _why_held(table: TaskTable, info: TaskInfo) -> str:
     with table.journal.transaction(read_only=True) as tx:
-        number, queue, key, holder, when = table.find(tx, info.id, "number, queue, key, holder, run_when")
+        columns = "number, key, holder, run_when, queue, resume_stage, is_split"
+        number, key, holder, when, *lane = table.find(tx, info.id, columns)
         [(count, first)] = tx.execute(
             "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
         )
@@ -108,9 +112,17 @@ def _why_held(table: TaskTable, info: TaskInfo) -> str:
         if info.limit is not None:
             turn += f", which has a limit of {info.limit:,}"
         return "; ".join([turn, *map(str, holders(table, key)[:MAX_NAMED_HOLDERS])])
-    for target in table.paused():
-        if route_pattern(target) in queue or target == info.name:
-            return paused_message(table, target)
+    return _why_unclaimed(table, info, Lane(*lane))
+
+
+def _why_unclaimed(table: TaskTable, info: TaskInfo, lane: Lane) -> str:
+    paused = table.paused()
+    if targets := holding_pauses(paused, lane, info.name):
+        return paused_message(table, targets[0])
+    if str(lane.target) in functions_at_limit(table, lane.target.server):
+        return limit_message(str(lane.target))
+    if targets := holding_pauses(paused, lane, info.name, is_whole=True):
+        return f"it is held if its stages are sent as messages, because {paused_message(table, targets[0])}"
     return missing_functions(table, server_of(info)).get(info.route, "")
 
 

@@ -64,11 +64,18 @@ def can_claim(claimable: Claimable, lane: Lane) -> bool:
     return not lane.is_split and (callers is None or lane.queue.server in callers)
 
 
-def _encode_failing(failing: Collection[str]) -> str:
-    """Return the column `failing`, which also has the release. A column of its own would need the right to alter the
-    table, and 0.16.0 only tests whether a function is in this list.
+def _encode_failing(failing: Collection[str], at_limit: Collection[str]) -> str:
+    """Return the column `failing`, which also has the release and `at_limit`. A column of their own would need the
+    right to alter the table, and 0.16.0 only tests whether a function is in this list.
     """
-    return json.dumps([*sorted(failing), {"release": RELEASE}])
+    details = {"release": RELEASE, "at_limit": sorted(at_limit)} if at_limit else {"release": RELEASE}
+    return json.dumps([*sorted(failing), details])
+
+
+def decode_at_limit(failing: str | None) -> list[str]:
+    """Return the functions that are at `MAX_ASYNC_TASKS`, from a dispatcher's column `failing`."""
+    details = (entry for entry in json.loads(failing or "[]") if isinstance(entry, dict))
+    return [function for entry in details for function in entry.get("at_limit", ())]
 
 
 @lru_cache(maxsize=256)
@@ -136,6 +143,7 @@ class Roster:
         claimable: Claimable,
         failing: Collection[str],
         missing: Mapping[str, str],
+        at_limit: Collection[str] = (),
     ) -> Queries[bool]:
         """Record that this dispatcher is alive, and read the others. Returns False if the journal did not list it.
 
@@ -143,7 +151,8 @@ class Roster:
         """
         # If the table is locked, wait here. An idle dispatcher would otherwise take the blocked ones for dead.
         tx.raw.defer("UPDATE palm_tasks SET crashes = 0 WHERE number = ?", [0])  # a parameter gets it prepared
-        values = [tx.now, json.dumps(claimable), _encode_failing(failing), json.dumps(missing), self._dispatcher]
+        status = _encode_failing(failing, at_limit)
+        values = [tx.now, json.dumps(claimable), status, json.dumps(missing), self._dispatcher]
         update = query(
             "UPDATE palm_dispatchers SET seen_at = ?, claimable = ?, failing = ?, missing = ? WHERE id = ? RETURNING 1",
             values,

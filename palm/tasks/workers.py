@@ -11,7 +11,7 @@ from palm.runtime.client.running_jobs import duration_text
 from palm.tasks.records import (
     MISSING_FUNCTION_WAIT_S,
 )
-from palm.tasks.roster import DISPATCHER_TIMEOUT_S
+from palm.tasks.roster import DISPATCHER_TIMEOUT_S, decode_at_limit
 from palm.tasks.table import TaskTable
 
 
@@ -43,6 +43,12 @@ def missing_functions(table: TaskTable, server: str) -> dict[str, str]:
         if name == server
         for route, reason in json.loads(missing or "{}").items()
     }
+
+
+def functions_at_limit(table: TaskTable, server: str) -> list[str]:
+    """List each `server.function` whose tasks wait because a worker already runs `MAX_ASYNC_TASKS` of them."""
+    columns = [failing for name, failing in _heartbeats(table, "failing") if name == server]
+    return sorted({f"{server}.{function}" for failing in columns for function in decode_at_limit(failing)})
 
 
 def _heartbeats(table: TaskTable, column: str) -> list[Row]:

@@ -157,7 +157,8 @@ class PlainTable:
         return next((task for task in self.tasks if task.id == id and self.exists(task)), None)
 
     def is_paused(self, task: Task) -> bool:
-        return any(map(task.passes, self.paused))
+        stages = task.route[task.stage :] if task.lane[-1] else [task.route[task.stage]]  # parts are sent as messages
+        return any(target in ("", stage, stage.partition(".")[0]) for target in self.paused for stage in stages)
 
     def is_late(self, task: Task) -> bool:
         return task.state in ("scheduled", "ready") and not task.crashes and (task.start_by or inf) <= self.now

@@ -1,4 +1,4 @@
-"""A worker's warnings about interrupted tasks, and about bursts of tasks without a limit."""
+"""A worker's warnings about interrupted tasks."""
 
 from __future__ import annotations
 
@@ -14,32 +14,9 @@ class Reports(palm.RegisteredServer):
     async def build(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def send(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
-    @palm.function(concurrency=150)
-    async def limited(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
 
 def lines(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
     return [line for line in caplog.messages if text in line]
-
-
-def test_function_without_a_limit_gets_one_warning_beyond_100_tasks_and_runs_them_all(caplog) -> None:
-    with simulate(Reports, name="reports", seed=1) as sim:
-        client = sim.client()
-        for function, count in ("build", 100), ("send", 100), ("limited", 120):
-            client.enqueue_many(f"reports.{function}", [60] * count)
-        sim.run(1)
-        assert not lines(caplog, "concurrency")
-        for function in "build", "build", "send":
-            client.enqueue(f"reports.{function}", 60, priority=1)
-            sim.run(1)
-        assert len(client.tasks("running", limit=1000)) == 323
-    beginnings = [line.partition(" are ")[0] for line in lines(caplog, "concurrency")]
-    assert beginnings == ["101 tasks of reports.build", "101 tasks of reports.send"]
-    assert not lines(caplog, "cut off")
 
 
 def test_takeover_names_the_task_with_the_most_crashes_first(caplog) -> None:

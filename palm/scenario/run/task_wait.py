@@ -17,6 +17,7 @@ from palm.errors import PalmError
 from palm.ports.journal import Row
 from palm.scenario.primitives import Instance
 from palm.sim.kernel import NANOSECONDS
+from palm.tasks.pauses import holding_pauses
 from palm.tasks.records import Lane, decode_error
 from palm.tasks.states import IS_FINISHED, IS_SNOOZED
 
@@ -56,6 +57,7 @@ class _Task(NamedTuple):
     server: str
     queue: str
     resume_stage: int
+    is_split: int
     name: str
     state: str
     due_at: float | None
@@ -71,8 +73,8 @@ _IS_FIRING = (
     "AND SUBSTR(palm_tasks.id, 1, LENGTH(schedule.name) + 1) = schedule.name || '@')"
 )
 _TASKS = (
-    "SELECT number, namespace, server, queue, resume_stage, name, state, due_at, not_before, started_at, failed_tries, "
-    f"{IS_SNOOZED} AS is_snoozed, {_IS_FIRING} AS is_firing FROM palm_tasks WHERE NOT {IS_FINISHED}"
+    "SELECT number, namespace, server, queue, resume_stage, is_split, name, state, due_at, not_before, started_at, "
+    f"failed_tries, {IS_SNOOZED} AS is_snoozed, {_IS_FIRING} AS is_firing FROM palm_tasks WHERE NOT {IS_FINISHED}"
 )
 _FIRST_FAILED = (
     "SELECT COUNT(*) OVER () AS total, error FROM palm_tasks WHERE state = 'failed' "
@@ -157,7 +159,7 @@ class TaskWait:
         if not tasks:
             return {}
         is_settling = was_settling or bool(self._query(_UNSETTLED))
-        pauses = self._query("SELECT target, pattern FROM palm_task_pauses")
+        paused = [target for (target,) in self._query("SELECT target FROM palm_task_pauses")]
         missing = {
             route
             for (routes,) in self._query("SELECT missing FROM palm_dispatchers")
@@ -166,12 +168,11 @@ class TaskWait:
         servers = {name for name, group in self._instances.items() if any(instance.is_up for instance in group)}
         statuses = {}
         for task in tasks:
-            is_paused = any(pattern in task.queue or target == task.name != "" for target, pattern in pauses)
             if not self._is_served(task, servers, missing):
                 statuses[task] = Status.UNSERVED
             elif task.state == "running":
                 statuses[task] = Status.RUNNING
-            elif is_paused:
+            elif holding_pauses(paused, Lane(task.queue, task.resume_stage, task.is_split), task.name):
                 statuses[task] = Status.PAUSED
             else:
                 statuses[task] = self._status_of_waiting(task, now_s, is_settling)

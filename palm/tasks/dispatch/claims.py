@@ -21,6 +21,7 @@ from palm.ports.journal import Row, Statement
 from palm.tasks import blocking
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.notices import CHECK
+from palm.tasks.pauses import claimed_stages, holding_pauses, paused_targets
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
 from palm.tasks.states import IS_NOT_NEEDED, IS_SNOOZED
@@ -60,7 +61,7 @@ _IS_RUNNING = "state || '' = 'running' AND dispatcher = holder"
 _IS_CURRENT = f"{_IS_RUNNING} AND {_IS_HELD}"
 
 _IS_NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? AND REPLACE(?, pattern, '') <> ?)"
-"""Its parameters are the namespace, and a lane's key twice."""
+"""Its parameters are the namespace, and a lane's `claimed_stages` twice."""
 
 _END_CLAIM = "holder = NULL, key_holder = NULL, claim = NULL"
 _RELEASE = "holder = NULL, key_holder = NULL, claim = CASE WHEN crashes > 0 THEN claim END"
@@ -105,14 +106,16 @@ _TO_CLAIM = f"number, {SIZE} AS size, {_HAS_UNKNOWN_STAGES} AS is_unknown, {IS_S
 _UNKNOWN_IF_COMPUTED_AGAIN = "COALESCE(progress_input, CASE WHEN progress_stage > resume_stage THEN progress END)"
 """A checkpoint without a digest holds only until an earlier stage runs again. It then gets one that matches nothing."""
 
-# The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
+# The trigger `palm_guard_claim` withholds the blocked and expired tasks, for which `vetted_at` is not set. It must not
+# see any other, because it applies a pause to every stage of a route.
 _START = (
     "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, "
     f"claim = CAST(? AS BIGINT) * CASE WHEN {_HAS_UNKNOWN_STAGES} THEN -1 ELSE 1 END, dispatcher = ?, holder = ?, "
     "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
     "needs_check = CASE WHEN key_limit > 1 THEN 1 ELSE needs_check END, "
     f"progress_input = {_UNKNOWN_IF_COMPUTED_AGAIN}, "
-    "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END"
+    "vetted_at = CASE WHEN is_blocked = 0 AND (start_by IS NULL OR start_by > ? OR crashes > 0) "
+    "THEN CAST(? AS DOUBLE PRECISION) END"
 )
 _STARTED = (
     "number, id, metadata, payload_form, COALESCE(resume_payload, payload), enqueued_at, "
@@ -141,6 +144,8 @@ class Claims:
         """For each lane whose last claim had a task with a `limit`, since when the tasks without one have waited. Such
         a lane is claimed in the order of `select_next`, and not of row numbers.
         """
+        self.whole_lanes: set[Lane] = set()
+        """The lanes whose stage the registry does not show to run by itself. A pause of any later stage holds them."""
 
     # -- ready tasks --------------------------------------------------------------------------------------------------
 
@@ -185,7 +190,8 @@ class Claims:
             f"AND holder IS NULL AND {where} AND {_IS_NOT_PAUSED} ORDER BY {order} LIMIT ? {lock}"
         )
         lane_values = lane.key, lane.key, lane.stage
-        pause_values = tx.namespace, lane.key, lane.key
+        stages = claimed_stages(lane, is_whole=lane in self.whole_lanes)
+        pause_values = tx.namespace, stages, stages
         return sql, [*self._server_key, *lane_values, first, *values, *pause_values, limit]
 
     def select_next(
@@ -274,7 +280,7 @@ class Claims:
         return [ready, [row[4:] for row in rows if row[0] is None]]
 
     def _start_values(self, tx: TaskTransaction) -> tuple[object, ...]:
-        return self.serial, *[self._dispatcher] * 3, tx.now, tx.now
+        return self.serial, *[self._dispatcher] * 3, *[tx.now] * 3
 
     def _on_started(self, tx: TaskTransaction, lane: Lane, ready: Sequence[Row], started: Sequence[Row]) -> list[Claim]:
         """Return the new claims. `ready` has the columns `_TO_CLAIM`, and `started` has `_STARTED`."""
@@ -588,21 +594,23 @@ class Claims:
 
     def release_suspect(self, tx: TaskTransaction) -> Queries[None]:
         """Let the oldest suspect run, unless another one has just been let run or started. Paused ones do not count."""
-        is_paused = (
-            "EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = palm_tasks.namespace "
-            "AND (REPLACE(queue, pattern, '') <> queue OR target = name))"
-        )
         has_turn = "state IN ('ready', 'running') AND (due_at > ? OR started_at > ?)"
+        group = "state, queue, resume_stage, is_split, name"
         rows = yield from query(
-            f"SELECT state, number FROM palm_tasks WHERE {_OF_SERVER} AND crashes >= {SUSPECT_CRASHES} "
-            f"AND finished_at IS NULL AND (state = 'suspect' OR ({has_turn})) AND NOT {is_paused} "
-            "ORDER BY state = 'suspect', number LIMIT 1",
+            f"SELECT MIN(number), {group} FROM palm_tasks WHERE {_OF_SERVER} AND crashes >= {SUSPECT_CRASHES} "
+            f"AND finished_at IS NULL AND (state = 'suspect' OR ({has_turn})) GROUP BY {group}",
             [*self._server_key, *[tx.now - SUSPECT_TURN_S] * 2],
         )
-        if not rows:
+        if all(state != "suspect" for _, state, *_ in rows):
             return
-        [(state, number)] = rows
-        if state == "suspect":  # one that has its turn would have been sorted first
+        paused = yield from paused_targets(tx.namespace)
+        unpaused = []
+        for number, state, queue, stage, is_split, name in rows:
+            lane = Lane(queue, stage, is_split if stage else 0)
+            if not holding_pauses(paused, lane, name, is_whole=lane in self.whole_lanes):
+                unpaused.append((state == "suspect", number))
+        is_waiting, number = min(unpaused, default=(False, 0))
+        if is_waiting:  # one that has its turn would have been sorted first
             sql = f"SELECT number FROM palm_tasks WHERE number = ? AND state = 'suspect' {tx.skip_locked}"
             locked = first_column(tx.execute(sql, [number]))
             tx.update_waiting("state = 'ready', due_at = ?", locked, tx.now)

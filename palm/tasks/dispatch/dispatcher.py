@@ -172,6 +172,8 @@ class Dispatcher:
         self._clock_check = ClockCheck(instance.host.name)
         self._log_thread = LogThread()
         self._heartbeat_at = _AT_ONCE
+        self._published_at_limit: frozenset[str] = frozenset()
+        """The value of `LocalRunner.at_limit` at the last heartbeat, which publishes it for `palm why`."""
         self._sweep_timer = SweepTimer()
         self._due_timer = DueTimer(self._server, self._lanes)
         self._settler = Settler(self._server, self._transaction)
@@ -276,7 +278,7 @@ class Dispatcher:
             self._due_timer.declared = self._django.declarations.text
             self._heartbeat_at = _AT_ONCE  # which stores the declarations
             self._must_scan = True  # which finds their next firing
-        if time.monotonic() >= self._heartbeat_at:
+        if time.monotonic() >= self._heartbeat_at or not self._local.at_limit <= self._published_at_limit:
             self._heartbeat()
         if self._clock_check.is_due and current_simulation() is None:  # simulated time is never a database's
             with journal_timeout(JOURNAL_TIMEOUT_S):
@@ -464,7 +466,10 @@ class Dispatcher:
         to_plan = [lane for lane in lanes if self._placement.needs_plan(lane)]
         if not to_plan:  # the usual case, which saves two thread switches
             return {}
-        return self._call_on_io_thread(partial(self._remote.plan, to_plan))
+        plans = self._call_on_io_thread(partial(self._remote.plan, to_plan))
+        self._claims.whole_lanes.update(to_plan)
+        self._claims.whole_lanes -= {lane for lane, plan in plans.items() if plan.is_stagewise}
+        return plans
 
     def _commit(
         self, offers: Sequence[Offer], remote: Sequence[Lane], plans: Mapping[Lane, Plan]
@@ -650,8 +655,9 @@ class Dispatcher:
         began_at, began_ns = time.monotonic(), self._host.now()
         with self._transaction() as tx:
             missing = {lane.queue.text: str(error) for lane, (error, _) in self._missing.items()}
+            at_limit = self._published_at_limit = self._local.at_limit
             beat = self._roster.beat(
-                tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
+                tx, self._instance.functions, self._placement.claimable, self._local.failing, missing, at_limit
             )
             # The probe must not come last. When it first runs, Pgpool-II looks up its functions in the same session,
             # which would seem idle instead of stalled if only a Flush message followed. See docs/internals/journal.md.

@@ -7,20 +7,21 @@ does not start in time is undone. Except where noted, everything here runs on th
 
 from __future__ import annotations
 
-import logging
-from collections import deque
+from collections import Counter, defaultdict, deque
 from functools import partial
 from itertools import count, groupby
 from math import ceil
-from typing import Callable, Collection, Mapping, NamedTuple, Sequence
+from typing import Callable, Collection, Iterable, Mapping, NamedTuple, Sequence
 
 from palm.core import event
 from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.message import Batch, Death, Header, JobId, Payload, Peer, Split, Status, effective_priority_of
+from palm.core.scheduling.fair_queue import MAX_SKIPPED_TURNS
 from palm.payloads.declared import StringForm, convert
 from palm.runtime.run_queue import SlotRequest
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
+from palm.tasks.async_limit import MAX_ASYNC_TASKS
 from palm.tasks.dispatch.outcomes import (
     Claim,
     ClaimId,
@@ -36,11 +37,10 @@ from palm.tasks.rate_use import RateUse
 from palm.tasks.records import Lane
 from palm.tasks.roster import Claimable
 
-UNLIMITED_SLOTS = 1_024
-"""The assumed concurrency of a function that has no limit, such as an `async def` function."""
-
-MANY_AT_ONCE = 100
-"""A function without a limit gets a warning if more of its tasks run at once. Few connection pools are larger."""
+MAX_LANE_TASKS = 1_024
+"""How many of a lane's tasks a function without `concurrency` has at once, with those that await another function's.
+Otherwise a backlog of such tasks would all start, and poll the journal.
+"""
 
 RESERVATION_NS = 250_000_000
 """How long slots stay reserved for the dispatcher. After that, a stalled journal no longer delays calls."""
@@ -65,8 +65,6 @@ FAILING_PAUSE_NS = 500_000_000
 
 _FIRST_INVOKE_ID = 1 << 62
 """The instance's state machine counts its own ids up from 0."""
-
-log = logging.getLogger("palm.server")
 
 
 class Offer(NamedTuple):
@@ -103,6 +101,17 @@ class _LaneState:
         self.has_prefetched = False
         self.ahead: list[int] = []
         """The ids of the recent `Invoke` requests that had more claims than slots."""
+        self.awaiting = Counter[int]()
+        """For how many other tasks each running one is waiting, by the sequence number of its message."""
+        self.awaiting_own = Counter[int]()
+        """The same for the waits for tasks that need this function too."""
+        self.skipped_turns = 0
+        """How often other lanes have got a part of the function's `MAX_ASYNC_TASKS` since this one has."""
+
+    @property
+    def turn(self) -> tuple[bool, int, int]:
+        """The order in which lanes get slots. Higher priorities come first, but starve no other."""
+        return self.skipped_turns < MAX_SKIPPED_TURNS, -self.lane.queue.priority, -self.skipped_turns
 
     @property
     def may_claim_ahead(self) -> bool:
@@ -121,6 +130,8 @@ class LocalRunner:
         self.offers: deque[Offer] = deque()
         self.outcomes: deque[Outcome] = deque()
         self.failing: frozenset[str] = frozenset()
+        self.at_limit: frozenset[str] = frozenset()
+        """The functions whose ready tasks wait because of `MAX_ASYNC_TASKS`."""
         self._reservation_ns = RESERVATION_NS
         self._instance = instance
         self._host = instance.host
@@ -129,13 +140,13 @@ class LocalRunner:
         self._is_awaiting_loop = False
         self._wake = wake
         self._lanes: dict[Lane, _LaneState] = {}
+        self._lanes_of = defaultdict[str, list[_LaneState]](list)
         self._wanted: Mapping[Lane, bool] = {}
         self._claims: dict[int, Claim] = {}
         """The claims that have no outcome yet, by the sequence number of their message."""
         self._overdue: dict[int, Claim | None] = {}
         """The messages whose functions have timed out and not returned, with the claim once that was reported."""
         self._streaks: dict[str, int] = {}
-        self._warned_functions: set[str] = set()
         self._rate_use = RateUse()
         self._next_sequence = 0
         self._invoke_ids = count(_FIRST_INVOKE_ID)
@@ -143,6 +154,7 @@ class LocalRunner:
         self._is_watching = self._is_draining = self._is_stopped = False
         self._scheduler.tasks = self
         instance.health.listeners.append(self._update_requests)
+        instance.invoker.outcomes.on_task_wait = lambda *wait: self._host.submit(partial(self._on_task_wait, *wait))
 
     @property
     def overdue_count(self) -> int:
@@ -197,6 +209,7 @@ class LocalRunner:
             state.offered = max(0, state.offered - sum(offer.tasks for offer in offers))
             self._start(state, by_lane.get(lane, []), slots, lease_until)
         self._want(wanted)
+        self._update_at_limit()
         if answered:
             self._reserved_since = self._host.now() if any(state.reserved for state in self._lanes.values()) else None
             self._report_activity(0, 0)
@@ -236,14 +249,24 @@ class LocalRunner:
             if lane not in self._lanes:
                 job = JobId(self._host.transport.peer, 0, len(self._lanes) + 1)
                 self._lanes[lane] = _LaneState(lane, job, self._instance)
+                self._lanes_of[lane.target.function].append(self._lanes[lane])
         self._update_requests()
 
     def _update_requests(self) -> None:
         if self._wanted:
             self._instance.leave_fast_path()
-        # Higher priorities ask first, and so get the slots that are free now.
-        for state in sorted(self._lanes.values(), key=lambda state: -state.lane.queue.priority):
+        self._update_in_turn(self._lanes.values())
+
+    def _update_in_turn(self, states: Iterable[_LaneState]) -> None:
+        for state in sorted(states, key=lambda state: state.turn):  # the first to ask get the slots that are free now
             self._update_request(state)
+
+    def _update_affected(self, state: _LaneState) -> None:
+        """Update the requests after a change in the number of the lane's tasks."""
+        if state.capacity.calls:
+            self._update_request(state)
+        else:
+            self._update_in_turn(self._lanes_of[state.lane.target.function])
 
     def _update_request(self, state: _LaneState) -> None:
         slots = self._slots_wanted(state)
@@ -259,11 +282,48 @@ class LocalRunner:
             return 0
         if self._waits_for_loop(state):
             return 0
-        if self._is_held_back(state):
-            return int(not state.offered and self._host.now() >= state.paused_until)
         if state.capacity.calls:
-            return 2 * state.capacity.calls  # more than can be granted, so that the request keeps its place
-        return max(0, UNLIMITED_SLOTS - state.pace.unfinished - state.reserved)
+            slots = 2 * state.capacity.calls  # more than can be granted, so that the request keeps its place
+        else:
+            slots = self._unreserved_room(state)
+        if self._is_held_back(state):
+            return int(slots > 0 and not state.offered and self._host.now() >= state.paused_until)
+        return slots
+
+    def _room(self, function: str) -> int:
+        """Return how many more tasks a function without `concurrency` may start. The scheduler cannot count them,
+        because it must not limit the function's calls.
+        """
+        running = sum(state.pace.unfinished - len(state.awaiting) for state in self._lanes_of[function])
+        overdue = sum(claim is not None and claim.lane.target.function == function for claim in self._overdue.values())
+        return max(0, MAX_ASYNC_TASKS - running - overdue)
+
+    def _unreserved_room(self, state: _LaneState) -> int:
+        function = state.lane.target.function
+        of_function = self._room(function) - sum(other.reserved for other in self._lanes_of[function])
+        of_lane = MAX_LANE_TASKS - state.pace.unfinished + len(state.awaiting_own) - state.reserved
+        return max(0, min(of_function, of_lane))
+
+    def _update_at_limit(self) -> None:
+        """A function needs more than a lack of room to count, because a lane with a single task reserves all of it."""
+        states = (self._lanes[lane] for lane in self._wanted)
+        full = (
+            state.lane.target.function for state in states if not (state.capacity.calls or self._unreserved_room(state))
+        )
+        at_limit = {function for function in full if self._room(function) < MAX_ASYNC_TASKS / 2}
+        if at_limit != self.at_limit:
+            self.at_limit = frozenset(at_limit)
+            self._wake()
+
+    def _on_task_wait(self, sequence: int, route: str, change: int) -> None:
+        if (claim := self._claims.get(sequence)) is None:  # an asyncio task has outlived the function
+            return
+        state = self._lanes[claim.lane]
+        for waits in (state.awaiting, state.awaiting_own) if str(claim.lane.target) in route else (state.awaiting,):
+            waits[sequence] += change
+            if not waits[sequence]:
+                del waits[sequence]
+        self._update_affected(state)
 
     def _is_held_back(self, state: _LaneState) -> bool:
         return state.lane.target.function in self.failing and self._wanted.get(state.lane, False)
@@ -299,6 +359,15 @@ class LocalRunner:
             self._is_watching = True
             self._host.call_at(self._reserved_since + self._reservation_ns, self._check_reservations)
         self._offer(state, slots)
+        if not state.capacity.calls:
+            self._end_turn(state)
+
+    def _end_turn(self, state: _LaneState) -> None:
+        """Take the room that a lane has been granted from the function's other lanes."""
+        for other in self._lanes_of[state.lane.target.function]:
+            other.skipped_turns = other.skipped_turns + 1 if other is not state and other.lane in self._wanted else 0
+            if other.request is not None and other.request.slots:
+                self._scheduler.resize_request(other.request, min(other.request.slots, self._unreserved_room(other)))
 
     def _offer(self, state: _LaneState, slots: int) -> None:
         tasks = state.messages(slots)
@@ -336,6 +405,10 @@ class LocalRunner:
         if self._is_draining or not self._instance.can_run(function):
             self._end(list(map(Unstarted, claims)))
             claims = []
+        if not state.capacity.calls and len(claims) > (room := self._room(function)):
+            # Since the grant, the reservation has ended, or tasks have stopped awaiting others.
+            self._end(list(map(Unstarted, claims[room:])))
+            claims = claims[:room]
         if self._is_held_back(state):
             state.paused_until = now + FAILING_PAUSE_NS
             self._host.call_at(state.paused_until + 1_000_000, self._update_requests)
@@ -354,20 +427,6 @@ class LocalRunner:
         if state.capacity.rate and claims:
             calls = ceil(len(claims) / state.messages(1))
             self._rate_use.add(function, calls * self._scheduler.rate_limited[function].interval_ns / 1e9, now / 1e9)
-        if not state.capacity.calls and len(self._claims) > MANY_AT_ONCE and function not in self._warned_functions:
-            self._warn_if_many_run(function)
-
-    def _warn_if_many_run(self, function: str) -> None:
-        running = sum(state.pace.unfinished for lane, state in self._lanes.items() if lane.target.function == function)
-        if running > MANY_AT_ONCE:
-            self._warned_functions.add(function)
-            log.warning(
-                "%d tasks of %s.%s are running at once in this process, which can exhaust a connection pool: give the "
-                "function a `concurrency`, such as the pool's size, so that further tasks wait in the journal",
-                running,
-                self._instance.name,
-                function,
-            )
 
     def _prefetch_ns(self, state: _LaneState, claims: Sequence[Claim]) -> int:
         """Return the smallest `prefetch` of these tasks. Each of a Django worker's tasks has its own options."""
@@ -429,13 +488,15 @@ class LocalRunner:
                 outcomes.append(outcome)
         ran = len(claims) - statuses.count(Status.CANCELLED) - statuses.count(Status.BUSY)
         state.pace.remove(len(claims), ran, self._host.now())
+        for sequence in finished.sequences if state.awaiting else ():
+            del state.awaiting[sequence], state.awaiting_own[sequence]
         failures = []
         if finished.statuses:  # otherwise all have succeeded
             failures = [outcome for outcome in outcomes if type(outcome) is Failed and outcome.is_fault]
         self._count_failures(state.lane.target.function, failures, ran)
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
         self._end(outcomes)
-        self._update_request(state)
+        self._update_affected(state)
         if ran and not self._waits_for_loop(state):
             self._offer(state, 0)
 
@@ -444,6 +505,7 @@ class LocalRunner:
             self._overdue.update(dict.fromkeys(sequences))
         else:
             self._end([Released(claim) for sequence in sequences if (claim := self._overdue.pop(sequence))])
+            self._host.call_soon(self._update_requests)
 
     def _end(self, outcomes: Sequence[Outcome]) -> None:
         self.outcomes.extend(outcomes)

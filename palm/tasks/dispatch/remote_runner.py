@@ -16,7 +16,8 @@ from palm.core.peers.link import Link
 from palm.core.route import Branching, Route, Stage
 from palm.errors import JobCancelled, NoSuchFunction, NoSuchServer, PalmError
 from palm.runtime.client.engine import ClientEngine
-from palm.tasks.dispatch.local_runner import UNLIMITED_SLOTS
+from palm.tasks.async_limit import MAX_ASYNC_TASKS
+from palm.tasks.dispatch.local_runner import MAX_LANE_TASKS
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted, counted_as
 from palm.tasks.dispatch.pace import MAX_AHEAD
 from palm.tasks.dispatch.route_job import RouteJob
@@ -240,12 +241,17 @@ class RemoteRunner:
             return 0
         for stage in section[1:]:
             slots += sum(_slots(link, stage) for link in rest.links(stage))
+        for stage in section:
+            if _has_async_limit(links := rest.links(stage), stage):
+                slots = min(slots, sum(_slots(link, stage) for link in links))
         dispatchers = sum(member.server == self._server for member in self._dispatchers.values())
         return ceil(slots / max(1, dispatchers))
 
     def _ahead(self, job: RouteJob, slots: int) -> int:
         """Return how many claims to send beyond the free slots."""
         if job.has_once(job.route):  # a crash would fail the waiting ones too, with `FateUnknown`
+            return 0
+        if any(_has_async_limit(job.links(stage), stage) for stage in job.route):  # they would start at once
             return 0
         return job.pace.ahead(slots, self._engine.host.now())
 
@@ -269,4 +275,14 @@ def _rest_of(lane: Lane) -> Route:
 
 
 def _slots(link: Link, stage: Stage) -> int:
-    return link.instance.slots_for(stage.function) or UNLIMITED_SLOTS
+    default = MAX_ASYNC_TASKS if _has_async_limit([link], stage) else MAX_LANE_TASKS
+    return link.instance.slots_for(stage.function) or default
+
+
+def _has_async_limit(links: Sequence[Link], stage: Stage) -> bool:
+    """Whether one of the instances sets no limit for the stage. A `ScatterGatherServer` publishes no capacities."""
+    function, instances = stage.function, (link.instance for link in links)
+    return any(
+        one.capacities and one.has_function(function) and not (one.slots_for(function) or one.capacity_for(function))
+        for one in instances
+    )

@@ -76,6 +76,9 @@ class Invocation:
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         self._outcomes.on_progress(fence, stage, value)
 
+    def report_task_wait(self, index: int, route: str, change: int) -> None:
+        self._outcomes.on_task_wait(self.effect.batch.sequences[index], route, change)
+
     def report_converted(self, result: Any) -> None:
         self._outcomes.lost_types.examine(self.effect, result)
 
