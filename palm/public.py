@@ -49,6 +49,7 @@ from palm.errors import Snooze as Snooze
 from palm.errors import StartFailed as StartFailed
 from palm.errors import StoreRefused as StoreRefused
 from palm.errors import StoreUnavailable as StoreUnavailable
+from palm.errors import TooManyFailures as TooManyFailures
 from palm.errors import UnreadableRecord as UnreadableRecord
 from palm.errors import WaitTimeout as WaitTimeout
 from palm.errors import WatchGap as WatchGap

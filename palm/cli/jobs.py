@@ -15,7 +15,8 @@ from palm.cli.output import error_entry, format_time, print_notice, print_outcom
 from palm.cli.parser import CommandParser
 from palm.core.route import parse_route
 from palm.core.text.printable import one_line
-from palm.errors import BadRequest, UnreadableRecord
+from palm.errors import BadRequest
+from palm.named_jobs.failure_report import failure_summary
 
 if TYPE_CHECKING:
     from palm.messaging.jobs.message_outcomes import Outcome
@@ -188,15 +189,6 @@ def _as_bytes(payload: Any) -> bytes:
 def failure_line(outcome: Outcome, record: Record) -> str:
     payload = _as_bytes(outcome.payload)[:200].decode(errors="backslashreplace")
     return f"{failure_summary(outcome, record)}; payload: {payload}"
-
-
-def failure_summary(outcome: Outcome, record: Record) -> str:
-    label = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
-    # Most errors of a source name the place themselves.
-    if record.file is None or isinstance(outcome.error, UnreadableRecord) and record.file in str(outcome.error):
-        return f"{label}: {outcome.error}"
-    place = record.file if record.line is None else f"{record.file}, line {record.line}"
-    return f"{label}: {outcome.error} (in {place})"
 
 
 def _percent(job: JobInfo) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import math
 import os
 import signal
 import sys
@@ -16,14 +17,15 @@ from urllib.parse import urlsplit
 
 from palm.cli.cluster import as_json, open_client, stages
 from palm.cli.column_types import TYPES, column_types
-from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line, failure_summary, origin_entry
-from palm.cli.options import add_default_journal_option
+from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line, origin_entry
+from palm.cli.options import add_default_journal_option, whole_number
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
 from palm.connectors.format_names import Format
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
-from palm.errors import BadRequest
+from palm.errors import BadRequest, TooManyFailures
+from palm.named_jobs.failure_report import failure_summary
 from palm.named_jobs.unreadable import Unreadable
 
 if TYPE_CHECKING:
@@ -36,7 +38,8 @@ _CSV_OPTIONS = ("delimiter", "quoting", "nulls", "types", "decimal", "date_forma
 _FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OPTIONS)
 _SINK_OPTIONS = ("replace", "partition_by")
 _NIGHTLY_OPTIONS = ("incremental", "continues", *_SINK_OPTIONS)
-_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", "direct", "shipped", "standby")
+_RUN_OPTIONS = ("direct", "shipped", "standby", "max_failures")
+_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", *_RUN_OPTIONS)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -48,6 +51,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument("--name", help="name of the job; `palm jobs` lists the named jobs")
     add_default_journal_option(group)
+    group.add_argument(
+        "--max-failures",
+        type=_failure_limit,
+        metavar="N",
+        help="number of failures to accept, or none for no limit; with more, the job replaces no output and exits "
+        "with 1 (default: 0)",
+    )
     group.add_argument(
         "--shipped",
         action="store_const",
@@ -126,6 +136,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--database", metavar="URL", help="database for --query and --table (default: the journal's)")
 
 
+def _failure_limit(text: str) -> float:
+    """Return infinity for no limit, because None means that the option is not set."""
+    return math.inf if text.lower() == "none" else whole_number(0, 10**20, "a count, or none for no limit")(text)
+
+
 def is_named(args: argparse.Namespace) -> bool:
     """Return whether the command line contains `--name`, or an option that applies only to named jobs."""
     return args.name is not None or bool(_options_that_are_set(args, _OPTIONS))
@@ -134,8 +149,8 @@ def is_named(args: argparse.Namespace) -> bool:
 def run(args: argparse.Namespace) -> int:
     """Run the named job, and return the exit code.
 
-    The exit code is 0 if every message was delivered, 1 if a message, a result or the job failed, and 2 if the options
-    are invalid. For an incremental job, only the failures since its last finished run count.
+    The exit code is 1 if the job failed or has more failures than `--max-failures`, 2 if the options are invalid, and
+    otherwise 0. For an incremental job, only the failures since its last finished run count.
     """
     with _interrupting_on_sigterm():
         return _run(args)
@@ -182,20 +197,25 @@ def _run(args: argparse.Namespace) -> int:
     try:
         with open_client(args, wait=args.wait) as client, _showing("merge"), _showing("progress"):
             route, headers = stages(args.route), dict(args.headers)
-            finished = client.run(
-                args.name,
-                source,
-                route,
-                into=sinks,
-                headers=headers,
-                direct="shipped" if args.shipped else is_direct,
-                standby=bool(args.standby),
-            )
+            verdict = ""
+            try:
+                finished = client.run(
+                    args.name,
+                    source,
+                    route,
+                    into=sinks,
+                    headers=headers,
+                    direct="shipped" if args.shipped else is_direct,
+                    standby=bool(args.standby),
+                    max_failures=None if args.max_failures == math.inf else args.max_failures or 0,
+                )
+            except TooManyFailures as error:
+                summary, *_, next_step = str(error).split("\n")  # the report lists the failures
+                finished, verdict = error.run, f"{summary}. {next_step}"
         last_run = finished._jobs.last_run(finished._job) if args.incremental else None
         failures = list(islice(finished._jobs.located_failures(finished._job, last_run), MAX_LISTED_FAILURES))
-        _report(args, finished, last_run, failures, prints_results=not (sinks or is_direct))
-        is_incomplete = last_run is None and finished.ledger.delivered < finished.ledger.sent
-        return int(is_incomplete or bool(failures))
+        _report(args, finished, last_run, failures, verdict, prints_results=not (sinks or is_direct))
+        return 1 if verdict else 0
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")
         raise
@@ -271,16 +291,21 @@ def _writes_files(args: argparse.Namespace) -> bool:
 def _source(args: argparse.Namespace) -> Any:
     from palm.connectors.files.connector import Files  # imported late to keep plain jobs and `--help` fast
     from palm.connectors.sql.query import Query
+    from palm.named_jobs.iterator_source import IterableSource
 
     class InputFiles(Files):
         _UNKNOWN_SUFFIX = "lines"
+
+    class PipedLines(IterableSource):
+        def _palm_is_blank(self) -> bool:
+            return True  # lines have no header
 
     if args.query:
         return Query(args.query, url=args.database)
     if _reads_files(args):
         options = _options_that_are_set(args, _FILE_OPTIONS)
         return InputFiles(args.source, incremental=bool(args.incremental), continues=args.continues, **options)
-    return _kafka(args.source) if args.source.startswith("kafka://") else _piped_lines(args.source)
+    return _kafka(args.source) if args.source.startswith("kafka://") else PipedLines(_piped_lines(args.source))
 
 
 def _sinks(args: argparse.Namespace) -> list[Any]:
@@ -318,6 +343,7 @@ def _report(
     finished: Run,
     last_run: LastRun | None,
     failures: list[tuple[Outcome, Record]],
+    verdict: str,
     *,
     prints_results: bool,
 ) -> None:
@@ -331,6 +357,8 @@ def _report(
         if last_run is not None:
             report["added"] = {"files": last_run.files, "rows": last_run.rows}
         print(json.dumps(report | {"results": list(map(as_json, results))} if prints_results else report))
+        if verdict:
+            print_notice("job", verdict)
         return
     on_terminal = sys.stdout.isatty()
     with closing(ResultWriter("-")) as output:
@@ -340,4 +368,6 @@ def _report(
     for outcome, record in listed:
         is_result = outcome.sequence is None  # only its payload shows its key
         print_notice("job", failure_line(outcome, record) if is_result else failure_summary(outcome, record))
+    if verdict:
+        print_notice("job", verdict)
     print_notice("job", finished.ledger)

@@ -16,6 +16,7 @@ from palm.ports.journal import Journal, Statement, Transaction
 from palm.wire.source_record import Record
 
 if TYPE_CHECKING:
+    from palm.named_jobs.failure_limit import FailureLimit
     from palm.named_jobs.job_types import JobTypes
 
 
@@ -211,6 +212,7 @@ class JobContext(NamedTuple):
         source_journal: Internal: set only for an incremental source.
         earlier_tokens: Internal: the tokens of the jobs that this one continues, directly or through others.
         is_repeating: Internal: returns whether an earlier run may have begun the sink's current write.
+        failure_limit: Internal: tells a sink whether it may replace earlier output.
     """
 
     name: str
@@ -225,6 +227,7 @@ class JobContext(NamedTuple):
     source_journal: SourceJournal | None = None
     earlier_tokens: frozenset[str] = frozenset()
     is_repeating: Callable[[], bool] | None = None
+    failure_limit: FailureLimit | None = None
 
     @property
     def warnings(self) -> DataWarnings:
@@ -254,6 +257,10 @@ class Connector:
     def _palm_is_finite(self) -> bool:
         """Whether this source never waits for new records. A `Merge` waits longer for a stalled source beside it."""
         return False
+
+    def _palm_is_blank(self) -> bool | None:
+        """Whether a source that has ended without rows had not even a header. None if it is not made of files."""
+        return None
 
     def _palm_last_write(self) -> SentRows | None:
         """Return this sink's last write to PostgreSQL, which `trace_deferred_violation` repeats."""

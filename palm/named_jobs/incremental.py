@@ -112,6 +112,13 @@ def load_last_run(tx: Transaction, job: int) -> LastRun:
     return LastRun(end.files - start.files, end.rows - start.rows, start.sent, end.retries > start.retries)
 
 
+def load_current_run(tx: Transaction, job: int) -> LastRun:
+    """Like `load_last_run`, for the run that has yet to finish."""
+    runs = _load(tx, job)
+    has_retried = tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND retries > ?", [job, runs.last.retries])
+    return LastRun(runs.files - runs.last.files, runs.rows - runs.last.rows, runs.last.sent, bool(has_retried))
+
+
 def load_oldest_input(tx: Transaction, job: int) -> InputFile | None:
     """Return the oldest file whose rows the job may have sent since its last finish."""
     runs = _load(tx, job)

@@ -41,7 +41,7 @@ class JobThreads:
         """Callbacks that wake the threads which are waiting for something other than `changed`."""
         self.error: BaseException | None = None
         """The error that has stopped the run."""
-        self.late_error: PalmError | None = None
+        self.late_error: Exception | None = None
         """The error to raise once the sinks have written all results."""
 
     def spawn(self, role: Role, body: Callable[[], None]) -> None:

@@ -20,12 +20,12 @@ from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.azure_containers import without_container
 from palm.named_jobs.incremental import LastRun, load_last_run
-from palm.named_jobs.job_records import join_sql, value_sql
+from palm.named_jobs.job_records import JobRecords, join_sql, value_sql
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.status import JobStatus, load_statuses
-from palm.named_jobs.stored_records import DirectRecord, RecordKind
+from palm.named_jobs.stored_records import NO_TOTAL_PUBLISHED, DirectRecord, RecordKind
 from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
@@ -201,8 +201,8 @@ class NamedJobs:
         A running job sends them within a few seconds, and before `Client.run` returns. Otherwise the next run sends
         them. Messages that failed because their source record was unreadable are not retried. Results of windows
         and reductions that a sink has rejected are written to that sink again. The next run computes a reduction's
-        failed keys again, and raises `BadRequest` if the totals of the retried messages could replace others in a keyed
-        sink.
+        failed keys again, and raises `BadRequest` if the retried messages could give a second total for a key. A
+        direct map-reduce that has published no totals starts over.
 
         Args:
             name: The job's name.
@@ -224,11 +224,15 @@ class NamedJobs:
             counts = Counter[str](
                 dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
             )
-            columns = f"{_FAILED_KEYS}, {value_sql(RecordKind.DIRECT, DirectRecord.REDUCES)}"
-            [(failed_keys, reduces)] = tx.execute(f"SELECT {columns} FROM palm_jobs WHERE id = ?", [job.id])
+            reduces_sql = value_sql(RecordKind.DIRECT, DirectRecord.REDUCES)
+            columns = f"{_FAILED_KEYS}, {reduces_sql}, {value_sql(RecordKind.DIRECT, DirectRecord.MERGING)}"
+            [(failed_keys, reduces, merging)] = tx.execute(f"SELECT {columns} FROM palm_jobs WHERE id = ?", [job.id])
+            if reduces is not None and merging in (None, NO_TOTAL_PUBLISHED) and (counts or job.failed_results):
+                _restart_map_reduce(tx, job)
+                return counts.total() + job.failed_results
             if reduces is not None and (counts or failed_keys):
                 raise BadRequest(
-                    f"the direct map-reduce {name!r} cannot be retried, because its tables are merged only once: "
+                    f"the direct map-reduce {name!r} cannot be retried, because it has published its totals: "
                     f"delete the job and its output, and run it again. {OLD_OUTPUT_STAYS}"
                 )
             results = queue_rejected_results(tx, job.id)
@@ -376,6 +380,20 @@ class NamedJobs:
             ]
             raise NoSuchJob(f"the journal {self._journal.url} has no job {name!r}{did_you_mean(name, known)}")
         return job
+
+
+def _restart_map_reduce(tx: Transaction, job: JobInfo) -> None:
+    """Forget a direct map-reduce's progress. Only the workers can add a row to its tables, by reading it again."""
+    if job.state == "running":
+        raise BadRequest(f"the direct map-reduce {job.name!r} is running: retry it once it has ended")
+    for table in ("palm_inputs", "palm_failures", "palm_rejections", "palm_emitted", "palm_rejected_results"):
+        tx.execute(f"DELETE FROM {table} WHERE job = ?", [job.id])
+    JobRecords(job.id, RecordKind.DIRECT).clear(tx)
+    tx.execute(  # the empty owner fences a process that is only frozen
+        "UPDATE palm_jobs SET sent = 0, delivered = 0, failed = 0, expired = 0, dead_lettered = 0, is_read = 0, "
+        "state = 'stopped', owner = '' WHERE id = ?",
+        [job.id],
+    )
 
 
 def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo | None:

@@ -10,7 +10,7 @@ from typing import Iterator
 import msgspec
 
 from palm.errors import ResultRejected
-from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink, replaces_folder
+from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink, is_one_file, replaces_folder
 from palm.named_jobs.isolation import split_rejected, write_isolating_rejections
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
@@ -102,7 +102,8 @@ class OutboxWriter:
             self._threads.mark_opened()
             self._threads.wait_until_opened()  # until the types of the results are known
             self._write_all(sink.linger_s)
-            if replaces_folder(self._sink):  # another sink may yet stop the job, or reject every result
+            # Another sink may yet stop the job or reject results, and then the earlier output must stay.
+            if replaces_folder(self._sink) or is_one_file(self._sink):
                 self._threads.wait(lambda: not any(self._outbox_bytes.values()))
                 self._outcome_queue.flush()
             self._journal.retry(sink.finish)

@@ -11,6 +11,7 @@ from typing import Any, Callable, Sequence
 
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
+from palm.named_jobs import empty_input
 from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source, SourceJournal, replaces_folder
 from palm.named_jobs.incremental import is_incremental, with_reload_advice
@@ -106,7 +107,7 @@ class Reader:
         with closing(hooks_of(source)):
             self._threads.wait_until_opened()
             self._resume()
-            self._read_all()
+            self._read_all(context)
             while not self._threads.is_draining:
                 self._ack()
                 self._threads.wait(lambda: self._threads.is_draining or self._can_ack())
@@ -168,7 +169,7 @@ class Reader:
 
     # -- the source ---------------------------------------------------------------------------------------------------
 
-    def _read_all(self) -> None:
+    def _read_all(self, context: JobContext) -> None:
         empty_reads = 0
         while True:
             if self._retries != self._journal.retries:
@@ -179,6 +180,10 @@ class Reader:
                 continue
             batch = None if self._is_read else self._read()
             if batch is None:
+                # A direct job's engine has read the source instead, and examines it itself.
+                has_no_rows = self._source is context.source and not (self._is_read or self._next_sequence)
+                if has_no_rows and (write := empty_input.examine(context)):
+                    self._writes.append(write)
                 self._queue_batch(RecordBatch((), self._position), is_last=True)
                 return
             if self._queue_batch(batch):

@@ -4,8 +4,11 @@ Partial results exist only in memory, so a run reduces all unfinished messages t
 finish once every key has a result. If some keys fail, the results of the others are committed, but the messages stay
 unfinished. The next run reduces them again, and commits only the keys that are missing.
 
-Messages that have failed and are retried form a later pass, whose results cover only those messages. It is refused if
-they could replace the totals of an earlier pass in a keyed sink.
+Above `max_failures`, a pass commits only its failures. The next run reduces the unfinished and the retried messages
+together.
+
+Once a pass has committed results, retried messages form a later pass, whose results cover only those messages. It is
+refused if it could give a second total for a key.
 
 A message may fail only when its pass is repeated. The results that were committed before then include it, so its retry
 leaves out their keys.
@@ -23,14 +26,15 @@ import msgspec
 from palm.core.effect import ResultKey
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
-from palm.errors import BadRequest, PalmError
+from palm.errors import BadRequest, PalmError, format_exception_line
 from palm.named_jobs.connector import Sink
+from palm.named_jobs.failure_limit import TotalsMissing, TotalsWithheld
 from palm.named_jobs.iterable_sources import hooks_of
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.records import load_unfinished, pack, results_of
-from palm.named_jobs.rejections import save_failed_results
+from palm.named_jobs.rejections import load_failed_keys, save_failed_results
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stored_records import RecordKind, ReductionHistory
@@ -83,6 +87,7 @@ class ReductionSender:
         self._input_queue = context.input_queue
         self._outcome_queue = context.outcome_queue
         self._open_messages = context.open_messages
+        self._limit = context.traits.failure_limit
         self._job = job
         self._route = context.route
         self._instances = instances
@@ -117,10 +122,14 @@ class ReductionSender:
             committed_keys |= counted_keys
 
         outcomes = _NewOutcomes(segment, committed_keys)
-        if outcomes.errors and not self._can_keep_results(outcomes, failures):
-            self._fail_pass(outcomes)
-        elif retried and self._would_replace(outcomes.keys, outcomes.results):
-            self._refuse_retry(failures, "their totals could replace those of the other messages in a keyed sink")
+        is_exceeded = not self._limit.allows(self._count_failures(outcomes, failures))
+        cannot_keep = outcomes.errors and not self._can_keep_results(outcomes, failures)
+        if cannot_keep and (self._history.kept or not is_exceeded):
+            self._fail_pass(outcomes, TotalsWithheld() if is_exceeded else outcomes.errors[0])
+        elif retried and self._would_repeat_key(outcomes.keys, outcomes.results):
+            self._refuse_retry(failures, "the totals of the other messages are published, and a key could get a second")
+        elif is_exceeded:
+            self._withhold_pass(outcomes, failures)
         else:
             self._commit_pass(outcomes, failures)
 
@@ -132,15 +141,45 @@ class ReductionSender:
             return False
         return bool(outcomes.succeeded_keys)
 
-    def _fail_pass(self, outcomes: _NewOutcomes) -> None:
-        """Store only the errors, and end the run with the first."""
+    def _count_failures(self, outcomes: _NewOutcomes, failures: dict[int, Ending]) -> int:
+        """Return the number of failures that the job has after this pass."""
+        if self._limit.max_failures is None:
+            return 0
+
+        def count_stored(tx: Transaction) -> int:
+            queued = tx.execute("SELECT sequence FROM palm_failures WHERE job = ? AND state = 'queued'", [self._job.id])
+            too_late = {sequence for (sequence,) in queued} - self._open_messages.retrying.keys()
+            replaced = len(load_failed_keys(self._job.id, tx))
+            stored = self._limit.count(tx, self._job.id, is_finished=False)
+            return stored - replaced + len(too_late - self._open_messages.postponed)
+
+        return self._journal.transact(count_stored, read_only=True) + len(failures) + len(outcomes.errors)
+
+    def _fail_pass(self, outcomes: _NewOutcomes, error: Exception) -> None:
+        """Store only the errors of the keys, and end the run."""
         errors = _with_ids(outcomes.errors, f"{self._id_prefix()}.failed")
         self._outcome_queue.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, errors)))
+        self._end_run(error)
+
+    def _withhold_pass(self, outcomes: _NewOutcomes, failures: dict[int, Ending]) -> None:
+        """Store the errors of the keys and the messages, and end the run."""
+        errors = _with_ids(outcomes.errors, f"{self._id_prefix()}.failed")
+        history = self._next_history([], failures, has_ended=False) if self._history.kept else None
+
+        def write(tx: Transaction) -> None:
+            save_failed_results(tx, self._job.id, errors)
+            if history is not None:  # otherwise the retried messages may join the others
+                self._records.put(tx, history)
+
+        self._outcome_queue.record(Progress(list(failures), list(failures.values()), write=write))
+        self._end_run(TotalsWithheld())
+
+    def _end_run(self, error: Exception) -> None:
         if self._history.kept or self._job.ledger.delivered:  # the sinks may have yet to write those results
-            self._threads.late_error = outcomes.errors[0]
+            self._threads.late_error = error
             return
         self._outcome_queue.flush()
-        raise outcomes.errors[0]
+        raise error
 
     def _commit_pass(self, outcomes: _NewOutcomes, failures: dict[int, Ending]) -> None:
         """Commit the results. The messages finish with them, unless a key has failed and needs them again."""
@@ -166,7 +205,8 @@ class ReductionSender:
         self._outcome_queue.record(Progress(list(endings), list(endings.values()), results, outcomes.form, write))
         self._outcome_queue.flush()
         if not has_ended:
-            self._threads.late_error = outcomes.errors[0]
+            error = outcomes.errors[0]
+            self._threads.late_error = TotalsMissing(format_exception_line(type(error).__name__, str(error)))
             return
         with self._threads.changed:
             self._open_messages.chunks.clear()
@@ -181,8 +221,8 @@ class ReductionSender:
         job_id = self._job.id
         delivered = [sequence for sequence in load_unfinished(tx, job_id, sequences) if sequence not in failures]
         no_results = [()] * len(delivered)
-        this_commit = self._journal.commits + 1
-        row = [job_id, sequences.start, this_commit, pack((delivered, no_results))]
+        # A chunk is closed only once. The commit needs its own number for the chunk's retried messages.
+        row = [job_id, sequences.start, 0, pack((delivered, no_results))]
         tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", row)
         tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [job_id, sequences.start])
         tx.execute("UPDATE palm_jobs SET delivered = delivered + ? WHERE id = ?", [len(delivered), job_id])
@@ -215,8 +255,8 @@ class ReductionSender:
 
     # -- retries ------------------------------------------------------------------------------------------------------
 
-    def _would_replace(self, keys: Sequence[ResultKey | None], results: Sequence[bytes]) -> bool:
-        """Whether a keyed sink may already have a total to which this pass's messages belong."""
+    def _would_repeat_key(self, keys: Sequence[ResultKey | None], results: Sequence[bytes]) -> bool:
+        """Whether the job may already have a total to which this pass's messages belong."""
         if not self._job.ledger.delivered:
             return False
         earlier_keys = self._history.earlier_keys
@@ -224,6 +264,8 @@ class ReductionSender:
             new_keys = (key for _, key in filter(None, keys))
             if earlier_keys.isdisjoint(new_keys):
                 return False
+        if not self._has_groups:  # with `every`, a key has many results anyway, unless a sink keeps only the last
+            return True
         return any(self._journal.retry(partial(hooks_of(sink).replaces_by_key, results)) for sink in self._sinks)
 
     def _reports_all_keys(self) -> bool:

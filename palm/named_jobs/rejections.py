@@ -65,6 +65,15 @@ def save_failed_results(tx: Transaction, job: int, errors: Sequence[tuple[str, P
         save_emitted(tx, job, FAILED_RESULTS_NUMBER, errors)
 
 
+def load_failed_keys(job: int, tx: Transaction) -> list[tuple[str, PalmError]]:
+    """Return the id and error of each key of a reduction that has failed."""
+    rows = tx.execute("SELECT data FROM palm_emitted WHERE job = ? AND number = ?", [job, FAILED_RESULTS_NUMBER])
+    failed_keys = []
+    for (data,) in rows:
+        failed_keys += [(id, unpack_error(error)) for id, error, _ in unpack(data)]
+    return failed_keys
+
+
 def save_emitted(tx: Transaction, job: int, number: int, emitted: Sequence[tuple[str, bytes | PalmError]]) -> None:
     """Store results and errors that belong to no message in one row, as triples of an id, a value and `is_error`."""
     entries = []

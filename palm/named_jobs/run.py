@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from itertools import chain
-from typing import Any, AsyncIterator, Callable, Iterator, Sequence
+from typing import Any, AsyncIterator, Callable, Iterator, Sequence, TypeVar
 
 from palm.core.ledger import Ledger
 from palm.core.route import Route, parse_route
-from palm.errors import BadRequest
+from palm.errors import BadRequest, TooManyFailures
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.message_outcomes import Outcome
 from palm.messaging.middleware import Headers
@@ -21,6 +21,7 @@ from palm.named_jobs import continuation, incremental
 from palm.named_jobs.connector import Sink
 from palm.named_jobs.direct_hint import DirectCheck
 from palm.named_jobs.direct_run import WIND_DOWN_S, DirectEngine
+from palm.named_jobs.failure_limit import check_max_failures
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
@@ -90,6 +91,9 @@ class AsyncRun(_FinishedJob):
                 yield outcome
 
 
+AnyRun = TypeVar("AnyRun", Run, AsyncRun)
+
+
 class RunRequest:
     """Validates the arguments of one call to `Client.run` or `AsyncClient.run`, and starts or cancels the job."""
 
@@ -106,6 +110,7 @@ class RunRequest:
         direct: Callable[[Any, Route, Sequence[Sink]], DirectEngine] | None = None,
         standby: bool = False,
         could_be_direct: DirectCheck | None = None,
+        max_failures: int | None = 0,
     ) -> None:
         """`direct` returns the engine of a direct job, given its source, route and sinks."""
         if not isinstance(name, str) or not name.isprintable() or not 1 <= len(name) <= MAX_NAME_LENGTH:
@@ -130,6 +135,7 @@ class RunRequest:
             sinks=sinks,
             options=options,
             keep_s=keep_s,
+            max_failures=check_max_failures(max_failures),
             is_standby=standby,
             direct=engine,
             could_be_direct=could_be_direct,
@@ -137,11 +143,17 @@ class RunRequest:
         self._core = core
         self._runner: NamedJobRunner | None = None
 
-    def run(self, headers: Headers, wake: Wake) -> Steps[JobInfo]:
+    def run(self, run_class: type[AnyRun], headers: Headers, wake: Wake) -> Steps[AnyRun]:
         """Run the job with the headers that the client's middleware has chosen."""
         spec = replace(self.spec, options=replace(self.spec.options, headers=headers))
         self._runner = NamedJobRunner(self._core, spec)
-        return self._core.offload(wake, self._runner.run)
+        job, report = yield from self._core.offload(wake, self._runner.run)
+        run = run_class(NamedJobs(self._core.journal, self._core.namespace), job, self.returns)
+        if report:
+            error = TooManyFailures(report)
+            error.run = run
+            raise error
+        return run
 
     def cancel(self, wake: Wake) -> Steps[None]:
         """Stop the job if it is still running, and wait briefly for its last commit."""

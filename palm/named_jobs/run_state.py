@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Iterator, Sequence
 
+from palm.named_jobs.failure_limit import FailureLimit
 from palm.named_jobs.first_chunks import FirstChunks
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import CaughtUp
@@ -108,6 +109,7 @@ class RouteTraits:
     """What a run has found out about its route and its results. The sender fills it in before the source is read."""
 
     types: JobTypes = field(default_factory=JobTypes)
+    failure_limit: FailureLimit = field(default_factory=FailureLimit)
     first_chunks: FirstChunks | None = None
     """Watches the failures of a job that has delivered nothing before this run."""
     is_reducing: bool = False

@@ -16,7 +16,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
-from palm.named_jobs import continuation, incremental
+from palm.named_jobs import continuation, failure_limit, incremental
 from palm.named_jobs.azure_containers import are_same, as_stored, save_descriptions
 from palm.named_jobs.changed_jobs import advice_for_new_files, advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
@@ -24,6 +24,8 @@ from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
 from palm.named_jobs.direct_hint import DirectCheck, DirectHint
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
+from palm.named_jobs.failure_limit import FailureLimit, TotalsMissing, TotalsWithheld
+from palm.named_jobs.failure_report import describe_failures
 from palm.named_jobs.first_chunks import FirstChunks, first_failures_query
 from palm.named_jobs.frame_warnings import FrameWarnings
 from palm.named_jobs.iterable_sources import description_of, hooks_of
@@ -31,7 +33,7 @@ from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.job_types import JobTypes, fetch_columns
-from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, find_job
+from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, NamedJobs, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.owner import save_owner
@@ -83,6 +85,7 @@ class JobSpec:
     sinks: Sequence[Sink]
     options: SendOptions
     keep_s: float | None
+    max_failures: int | None = 0
     is_standby: bool = False
     direct: DirectEngine | None = None
     could_be_direct: DirectCheck | None = None
@@ -106,15 +109,18 @@ class NamedJobRunner:
         """The root of the source, if the job continues another."""
         self._advice = general_advice(spec.name, is_incremental=self._is_incremental)
         """The end of a `JobChanged` error."""
+        self._has_withheld_totals = False
 
-    def run(self) -> JobInfo:
+    def run(self) -> tuple[JobInfo, str]:
+        """Return the job, and the text of `TooManyFailures`, which is empty if the job is within its limit."""
         self._source = description_of(self._spec.source)
         if self._spec.direct is not None:
             self._source = DIRECT_PREFIX + self._source  # so that an ordinary run raises JobChanged
         self._sinks = [description_of(sink) for sink in self._spec.sinks]
         self.is_running = True
         try:
-            return self._run_until_finished()
+            job = self._run_until_finished()
+            return job, self._report_failures(job)
         except JobChanged as error:
             raise JobChanged(
                 f"cannot continue the job {self._spec.name!r} in {self._core.journal.url}: {error}. {self._advice}"
@@ -131,7 +137,8 @@ class NamedJobRunner:
             shared = SharedState(core, self._spec.name)
             with confirmed_reads():
                 job, position = shared.journal.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
-            if job is not None and job.state == "finished" and (has_waited or not self._is_incremental):
+            may_reopen = self._is_incremental or self._can_release(shared, job)
+            if job is not None and job.state == "finished" and (has_waited or not may_reopen):
                 if isinstance(source, IterableSource | Merge):
                     source.check_finished(position)
                 if not has_waited and _reads_files(source):
@@ -147,7 +154,7 @@ class NamedJobRunner:
                 self._find_root()  # now, so that the claim does not wait for a filesystem while it holds locks
             core.run_steps(core.connect)
             last_commit = None
-            if standby is not None and (last_commit := standby.wait(owner, may_reopen=self._is_incremental)) is None:
+            if standby is not None and (last_commit := standby.wait(owner, may_reopen=may_reopen)) is None:
                 has_waited = True
                 continue
             owner = os.urandom(8).hex()
@@ -159,6 +166,10 @@ class NamedJobRunner:
             try:
                 if (job := self._run_threads(shared, claim)).state == "finished":
                     return job
+            except TotalsMissing as error:
+                self._stop(shared, claim, error)
+                self._has_withheld_totals = isinstance(error, TotalsWithheld)
+                return shared.journal.transact(partial(self._record_missing_totals, shared, claim))
             except CommitsLost as error:
                 self._stop(shared, claim, error)
                 # An iterator cannot go back, and a thread that is still blocked would share its source or sink.
@@ -172,6 +183,32 @@ class NamedJobRunner:
                 while shared.threads.running.total():  # a thread that is still blocked would share its source or sink
                     self._check_standby()
                     time.sleep(STOP_CHECK_INTERVAL_S)
+
+    def _create_limit(self) -> FailureLimit:
+        return FailureLimit(self._spec.max_failures, is_incremental=self._is_incremental)
+
+    def _can_release(self, shared: SharedState, job: JobInfo | None) -> bool:
+        if job is None or job.state != "finished":
+            return False
+        return shared.journal.transact(partial(self._create_limit().can_release, job=job.id), read_only=True)
+
+    def _report_failures(self, job: JobInfo) -> str:
+        limit, core = self._create_limit(), self._core
+        if limit.max_failures is None:
+            return ""
+
+        def load(tx: Transaction) -> tuple[int, bool]:
+            count = limit.count(tx, job.id, is_finished=True, with_queued=job.state == "finished")
+            record = failure_limit.decode_record(tx.execute(*failure_limit.record_query(job.id))) if count else None
+            return count, self._has_withheld_totals or (record is not None and record.has_withheld)
+
+        journal = SharedState(core, job.name).journal
+        count, has_withheld = journal.transact(load, read_only=True)
+        if limit.allows(count) and not self._has_withheld_totals:
+            return ""
+        jobs = NamedJobs(core.journal, core.namespace)
+        describe = partial(describe_failures, is_incremental=self._is_incremental, has_withheld=has_withheld)
+        return journal.retry(partial(describe, jobs, job, count, limit.max_failures))
 
     def _skip_continued(self, shared: SharedState, job: JobInfo) -> None:
         """Record a run that has added nothing. It needs no servers, because those of the old route may be gone."""
@@ -268,7 +305,9 @@ class NamedJobRunner:
             save_owner(job.id, self._core, tx)
         chunks_query = "SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id]
         queries = [chunks_query, stored_warnings_query(job.id), first_failures_query(job.id)]
-        chunks, warnings, failures = tx.execute_batch(queries)
+        chunks, warnings, failures, above_limit = tx.execute_batch([*queries, failure_limit.record_query(job.id)])
+        shared.traits.failure_limit = self._create_limit()
+        shared.traits.failure_limit.record = failure_limit.decode_record(above_limit)
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
             "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
@@ -317,7 +356,9 @@ class NamedJobRunner:
             context = context._replace(earlier_tokens=tokens)
             if earlier is not None:
                 continuation.warn_of_failures(earlier, context.warnings)
-        sink_context = context._replace(is_sink=True, check_owner=shared.journal.check_owner)
+        sink_context = context._replace(
+            is_sink=True, check_owner=shared.journal.check_owner, failure_limit=shared.traits.failure_limit
+        )
         with ExitStack() as stack:
             receivers = self._core.run_steps(self._core.connect).inbox.lost_type_receivers
             receivers[job.prefix] = shared.traits.types.add_lost
@@ -390,6 +431,8 @@ class NamedJobRunner:
 
     def _record_finish(self, shared: SharedState, claim: Claim, tx: Transaction) -> JobInfo:
         _record_end(shared, claim, "finished", "", tx)
+        limit = shared.traits.failure_limit
+        limit.save(tx, claim.job.id, is_exceeded=limit.has_withheld or limit.is_exceeded(tx, claim.job.id))
         save_descriptions(tx, claim.job.id, self._source, self._sinks)
         if shared.traits.is_stateful:
             forget_status(tx, claim.job.id)
@@ -397,6 +440,13 @@ class NamedJobRunner:
         assert job is not None, "the job has just been updated"
         if self._is_incremental and job.state == "finished":
             incremental.record_finish(tx, job.id, claim.owner)
+        return job
+
+    def _record_missing_totals(self, shared: SharedState, claim: Claim, tx: Transaction) -> JobInfo:
+        shared.journal.check_owner(tx)
+        shared.traits.failure_limit.save(tx, claim.job.id, is_exceeded=self._has_withheld_totals)
+        job = find_job(tx, self._core.namespace, self._spec.name, time.time())
+        assert job is not None, "this process still owns the job"
         return job
 
     def _must_stop(self, direct: DirectRun | None) -> bool:
@@ -449,11 +499,9 @@ class NamedJobRunner:
     def _stop(self, shared: SharedState, claim: Claim, error: BaseException) -> None:
         shared.threads.stop(error)
         if not isinstance(error, JobTakenOver):
-            text = (
-                "interrupted"
-                if isinstance(error, JobStopped)
-                else format_exception_line(type(error).__name__, str(error))
-            )
+            text = format_exception_line(type(error).__name__, str(error))
+            if isinstance(error, JobStopped | TotalsMissing):
+                text = "interrupted" if isinstance(error, JobStopped) else str(error)
             with suppress(JournalError, JobTakenOver):
                 shared.journal.transact(partial(_record_end, shared, claim, "stopped", escape_for_storage(text)))
         with shared.threads.changed:
@@ -501,7 +549,7 @@ def _run_sender(
     elif spec.could_be_direct is not None and _reads_files(spec.source):
         hint.could_be_direct = partial(spec.could_be_direct, spec.source, route, spec.sinks, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]
-    traits.is_reducing = any(kind.reduces for kind in kinds)
+    traits.is_reducing = traits.failure_limit.is_reducing = any(kind.reduces for kind in kinds)
     traits.is_stateful = any(kind.stateful for kind in kinds)
     stream = StreamSender(context, kinds) if traits.is_stateful else None
     reduction = ReductionSender(context, job, instances, spec.sinks) if traits.is_reducing else None

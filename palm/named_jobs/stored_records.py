@@ -91,6 +91,12 @@ class RecordKind(IntEnum):
     FOLDER = -120
     """`(checksum of the sink, a key of its choice)`: bytes with which a file sink tracks its folder."""
 
+    ABOVE_LIMIT = -121
+    """`(0, "")`: `AboveLimit`. It exists once a run has ended with more failures than `max_failures`."""
+
+    EMPTY_INPUT = -122
+    """`(0, "")`: for a source without rows, whether it was blank. See `empty_input.py`."""
+
     AGENDA = -1000
     """Minus a timed stage's index. `(a time, an order)`: an `Entry`, or nothing for a timer. `(NO_TIMER, "")`:
     `AgendaSummary`.
@@ -171,6 +177,15 @@ class OwnerRecord(NamedTuple):
     process: tuple[str, int, str]
 
 
+class AboveLimit(msgspec.Struct):
+    """The record of a job that has had too many failures."""
+
+    has_withheld: bool
+    """Whether the last run has left files in a sink's hidden directory."""
+    earlier_tokens: list[str]
+    """The earlier jobs that had this record first. They may publish files, and be deleted, before this job does."""
+
+
 class ReductionHistory(msgspec.Struct):
     """The record that a pass leaves for later runs. Its keys are bytes or strings."""
 
@@ -196,7 +211,11 @@ class DirectRecord(IntEnum):
     UNPUBLISHED = 4
     TABLE = 5
     MERGING = 6
+    """Exists once a map-reduce's second round has begun. It is `NO_TOTAL_PUBLISHED` or empty."""
     BUNDLED_ROWS = 7
+
+
+NO_TOTAL_PUBLISHED = b"withheld"
 
 
 # -- windows and timers -----------------------------------------------------------------------------------------------

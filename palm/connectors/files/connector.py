@@ -11,6 +11,7 @@ from typing import Any, Callable, ClassVar, Mapping, Sequence, get_args
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
 from palm.connectors.files.sink.file_sink import FileSink
+from palm.connectors.files.source.blank_files import are_blank
 from palm.connectors.files.source.column_options import check_column_options, warn_of_unused_types
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
@@ -166,6 +167,7 @@ class Files(FileConnector):
         self._types = JobTypes()
         self._sinks: Sequence[Sink] = ()
         self._palm_journal: SourceJournal | None = None
+        self._palm_listed: list[FileInfo] | None = None
         self._source: FileSource | None = None
         self._sink: FileSink | None = None
 
@@ -245,6 +247,15 @@ class Files(FileConnector):
     def last_file(self) -> str:
         """Internal: the name of the source's last file, or "" until the files have been listed."""
         return self._source.last_file if self._source else ""
+
+    def _palm_is_blank(self) -> bool | None:
+        if self._palm_is_incremental or self._palm_listed is None:
+            return None
+        try:  # the sizes are those from before the files were read, because an upload may have ended since
+            names = [file.name for file in self._palm_listed if file.size != 0]
+            return are_blank(self._locate(is_output=False), names)
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{without_secrets(self._url)} cannot be read: {error_text(error)}") from error
 
     def _locate(self, *, is_output: bool) -> Location:
         try:
@@ -349,6 +360,7 @@ class FilesInternals:
 
     def _check_listing(self, location: Location, listing: list[FileInfo]) -> tuple[Location, list[FileInfo]]:
         self._files._check_sinks(location, listing)
+        self._files._palm_listed = listing
         check_column_options(self.read_options, location.url, listing)
         warn_of_unused_types(self.read_options, location.url, listing, self._files._types.warnings)
         warn_of_tables(location, listing, self._files._types.warnings)

@@ -14,7 +14,7 @@ from palm.connectors.kafka.kafka_sink import RECORD_PREFIX, KafkaSink, OutgoingR
 from palm.connectors.kafka.kafka_source import KafkaSource
 from palm.connectors.kafka.kafka_topic import OFFSET_RESET, Topic, library, log, normalized_config
 from palm.core.route import RouteText
-from palm.errors import BadRequest, ConnectorError
+from palm.errors import BadRequest, ConnectorError, TooManyFailures
 from palm.moved import current_kafka_state
 from palm.named_jobs.connector import Batch, Connector, JobContext, Output, is_one_file, replaces_folder
 from palm.named_jobs.jobs import NamedJobs
@@ -131,6 +131,7 @@ class Kafka(Connector):
         worker: int = 0,
         workers: int = 1,
         standby: bool = False,
+        max_failures: int | None = 0,
     ) -> list[Any]:
         """Run one named job for each partition, called `NAME-0`, `NAME-1` and so on, until all have finished.
 
@@ -147,6 +148,7 @@ class Kafka(Connector):
                 workers == worker`.
             workers: The number of processes that share the topic.
             standby: As for `Client.run`, for each job.
+            max_failures: As for `Client.run`, for each job.
 
         Returns:
             The result of `Client.run` for each job of this process, in the order of the partitions.
@@ -155,6 +157,7 @@ class Kafka(Connector):
             BadRequest: `worker` is not less than `workers`, or a sink's path would make all jobs write to the same
                 file, or it has `replace=True`.
             ConnectorError: The brokers cannot be reached, or the topic does not exist.
+            TooManyFailures: A job has too many failures. The other jobs first run to their ends.
         """
         if not 0 <= worker < workers:
             raise BadRequest(f"worker is {worker} and workers is {workers}: number the workers from 0")
@@ -176,8 +179,13 @@ class Kafka(Connector):
                 del config[OFFSET_RESET]  # all records of an added partition are new
             source = copy.copy(self)
             source._topic, source._stopping = replace(self._topic, partition=number, user_config=config), stopping
-            options = {"standby": True} if standby else {}  # a subclass's `run` may not know it
-            return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)), **options)
+            options: dict[str, Any] = {"standby": True} if standby else {}  # a subclass's `run` may not know them
+            if max_failures != 0:
+                options["max_failures"] = max_failures
+            try:
+                return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)), **options)
+            except TooManyFailures as error:
+                return error
 
         # Imported late, because it imports `queue`, which a user's file of that name would hide.
         from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
@@ -189,6 +197,9 @@ class Kafka(Connector):
                     ended, running = wait(runs.values(), kafka_source.TOPIC_CHECK_S, FIRST_EXCEPTION)
                     results = [future.result() for future in runs.values() if future in ended]
                     if not (running or self._follow):
+                        for result in results:
+                            if isinstance(result, TooManyFailures):
+                                raise result
                         return results
                     stopping.wait(0 if running else kafka_source.TOPIC_CHECK_S)
                     for number in self._current_partitions(admin) if self._follow else ():

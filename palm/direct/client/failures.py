@@ -13,8 +13,8 @@ from palm.core.route import Route
 from palm.direct.messages import FailedRow
 from palm.errors import MessageFailed, PalmError, ResultRejected, UnreadableRecord
 from palm.messaging.message_errors import error_of
-from palm.named_jobs.records import ledger_column_for, pack, pack_error, unpack, unpack_error
-from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, MessageResults, save_failed_results, save_rejections
+from palm.named_jobs.records import ledger_column_for, pack, pack_error
+from palm.named_jobs.rejections import MessageResults, load_failed_keys, save_failed_results, save_rejections
 from palm.ports.journal import Transaction
 from palm.wire.source_record import Record
 
@@ -96,8 +96,6 @@ class EndedRows:
         errors = [(key.id, self._error_of(key, None)) for key in self.failed_keys if not key.rejected]
         if errors:
             save_failed_results(tx, self.job, [*load_failed_keys(self.job, tx), *errors])
-            # As in an ordinary reduction, no row counts as delivered unless every key has a result.
-            tx.execute("UPDATE palm_jobs SET delivered = 0 WHERE id = ?", [self.job])
         for key in self.failed_keys:
             for sink, reason in key.rejected.items():
                 rejection = MessageResults(None, key.id, key.payload), ResultRejected(reason)
@@ -114,12 +112,3 @@ class EndedRows:
         if isinstance(error, MessageFailed):
             error.sequence = sequence
         return error
-
-
-def load_failed_keys(job: int, tx: Transaction) -> list[tuple[str, PalmError]]:
-    """Return the id and error of each key of a map-reduce that has failed."""
-    rows = tx.execute("SELECT data FROM palm_emitted WHERE job = ? AND number = ?", [job, FAILED_RESULTS_NUMBER])
-    failed_keys = []
-    for (data,) in rows:
-        failed_keys += [(id, unpack_error(error)) for id, error, _ in unpack(data)]
-    return failed_keys

@@ -17,7 +17,6 @@ from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Branching, Route
 from palm.core.text.names import SHIPPED, SPLIT
-from palm.direct.client.failures import load_failed_keys
 from palm.direct.client.file_server import FileServer
 from palm.direct.client.permissions import share_like_parent
 from palm.direct.client.plan import Plan
@@ -26,8 +25,11 @@ from palm.direct.client.sender import SplitSender
 from palm.direct.client.workers import Workers
 from palm.direct.messages import encode_options
 from palm.errors import BadRequest
+from palm.named_jobs import empty_input
 from palm.named_jobs.direct_run import DirectRun
+from palm.named_jobs.failure_limit import TotalsWithheld
 from palm.named_jobs.job_threads import JobThreads
+from palm.named_jobs.progress import Progress
 from palm.named_jobs.queues import OutcomeQueue
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.table_results import writes_tables_as_rows
@@ -60,8 +62,6 @@ class DirectJob:
 
     def prepare(self, context: SenderContext, instance: Instance) -> None:
         self.check_server(instance)
-        if kind_named(instance.class_name).maps:
-            _raise_failed_key_later(context)
 
     def check_server(self, instance: Instance) -> None:
         kind = kind_named(instance.class_name)
@@ -103,11 +103,20 @@ class DirectJob:
         if not rounds.finish():
             return False
         if context.traits.is_reducing:
+            if not plan.is_merging:
+                _check_failures(context)
             sender.add(plan.add_merges(len(workers)))
             if not rounds.finish():
                 return False
-            _raise_failed_key_later(context)
-        if self._sinks and is_first_run and plan.rows and not plan.has_written and context.threads.late_error is None:
+            if plan.withholds_totals:
+                _check_failures(context)
+            plan.release_totals()
+            publisher.publish_committed()
+            context.flush()
+        if not plan.rows and (write := empty_input.examine(run.job)):
+            context.outcome_queue.record(Progress(write=write))
+            context.flush()
+        if self._sinks and is_first_run and plan.rows and not plan.has_written:
             logging.getLogger("palm.client").warning(
                 "job %r: none of its %d messages had a result, so no rows were written, and an output file may now be "
                 "empty. Check run.failures(), and the function's return value",
@@ -179,7 +188,7 @@ class _Rounds:
         plan = self.plan
         progress = _ProgressLog(plan)
         while not self.run.is_interrupted:
-            self.threads.wait(lambda: plan.unpublished or not plan.splits or self.run.is_interrupted, REPORT_INTERVAL_S)
+            self.threads.wait(self._has_work, REPORT_INTERVAL_S)
             with self.threads.changed:
                 is_finished = not plan.splits
             self.publisher.publish_committed()
@@ -191,6 +200,10 @@ class _Rounds:
             progress.report()
         self._collect_finished_rows()
         return False
+
+    def _has_work(self) -> bool:
+        can_publish = bool(self.plan.unpublished) and not self.plan.withholds_totals
+        return can_publish or not self.plan.splits or self.run.is_interrupted
 
     def _collect_finished_rows(self) -> None:
         while self.sender.request_early_answers():
@@ -225,9 +238,7 @@ def _sends_single_rows(options: ReadOptions, plan: Plan) -> bool:
     return any(FORMATS[format].has_rows for format in formats if format)
 
 
-def _raise_failed_key_later(context: SenderContext) -> None:
-    """Make the run raise the error of a map-reduce's first failed key, once the other keys have been written."""
-    failed_keys = context.read(partial(load_failed_keys, context.id))
-    if failed_keys:
-        _, error = failed_keys[0]
-        context.threads.late_error = error
+def _check_failures(context: SenderContext) -> None:
+    """Stop a map-reduce that is above its limit. Its tables and totals stay in the hidden directory."""
+    if context.read(partial(context.traits.failure_limit.is_exceeded, job=context.id)):
+        raise TotalsWithheld

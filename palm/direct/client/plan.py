@@ -31,7 +31,7 @@ from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.stored_records import DirectRecord, RecordKind
+from palm.named_jobs.stored_records import NO_TOTAL_PUBLISHED, DirectRecord, RecordKind
 from palm.ports.journal import Transaction
 
 MERGE_BYTES = 8 << 20
@@ -62,6 +62,7 @@ class Plan:
         unpublished: The files that have not been published, by the key of the split that has written them.
         has_written: Whether this run has committed a file.
         is_merging: Whether the second round of a map-reduce has begun.
+        withholds_totals: Whether that round's files must wait, because the failures of its keys are not all known.
         rows: The number of rows that have ended, which is also the sequence number for the next failure.
         bundled_rows: The rows that this lacks, because it counts a chunk as one.
     """
@@ -94,6 +95,7 @@ class Plan:
         self.has_written = False
         self.bundled_rows: int = _decode(stored, DirectRecord.BUNDLED_ROWS, int).get(b"", 0)
         self.is_merging = any(record.kind == DirectRecord.MERGING for record in stored)
+        self.withholds_totals = (DirectRecord.MERGING, b"", NO_TOTAL_PUBLISHED) in stored
         self._tables: list[WrittenTable] = list(_decode(stored, DirectRecord.TABLE, WrittenTable).values())
         self._range_counts = Counter[bytes]()
         """The number of pending ranges of each file, by its name."""
@@ -269,12 +271,19 @@ class Plan:
         for number in range(count):
             partitions = range(PARTITIONS * number // count, PARTITIONS * (number + 1) // count)
             splits.append(InputSplit(partitions=list(partitions)))
-        records = [_Record(DirectRecord.MERGING, b"", b"")]
+        records = [_Record(DirectRecord.MERGING, b"", NO_TOTAL_PUBLISHED)]
         with self._threads.changed:
-            self.is_merging = True
+            self.is_merging = self.withholds_totals = True
             keys = self._add_splits(splits, records)
             self._save(records)
         return keys
+
+    def release_totals(self) -> None:
+        """Let the files be published. From then on, a retry can no longer start the job over."""
+        with self._threads.changed:
+            if self.withholds_totals and self.unpublished:
+                self.withholds_totals = False
+                self._save([_Record(DirectRecord.MERGING, b"", b"")])
 
     def slices_of(self, partitions: list[int]) -> list[list[Slice]]:
         """Return each table's slices for consecutive partitions, in the order of the input."""

@@ -73,7 +73,7 @@ class Publisher:
         """Commit the answers that have arrived, and publish their files. Repeating this after a crash is harmless."""
         with self._threads.changed:
             unpublished = dict(self._plan.unpublished)
-        if not unpublished:
+        if not unpublished or self._plan.withholds_totals:
             return
         self._outcome_queue.flush()
         files = list(chain.from_iterable(unpublished.values()))
@@ -93,8 +93,11 @@ class Publisher:
         opened = self._sinks[file.sink]
         if file.schema is None or file.schema == opened.schema:
             return True
-        self._threads.wait(lambda: not self._plan.unpublished)  # the earlier files may have to be written again
-        is_accepted = self._journal.retry(partial(opened.sink.adopt_schema, file.schema))
+        with self._threads.changed:  # the earlier files may have to be written again
+            self._threads.wait(lambda: not self._plan.unpublished or self._plan.withholds_totals)
+            earlier = chain.from_iterable(self._plan.unpublished.values())
+            withheld = [other.name for other in earlier if other.sink == file.sink]
+        is_accepted = self._journal.retry(partial(opened.sink.adopt_schema, file.schema, withheld))
         opened.schema = self._journal.retry(opened.sink.stored_schema)
         return is_accepted
 

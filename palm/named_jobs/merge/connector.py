@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from palm.errors import BadRequest
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
 from palm.named_jobs.incremental import is_incremental
-from palm.named_jobs.iterable_sources import SequenceSource, description_of, source_of
+from palm.named_jobs.iterable_sources import SequenceSource, description_of, hooks_of, source_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.merge.feed import Feed, FeedPosition
 from palm.named_jobs.merge.partitions import FeedPartitions
@@ -142,6 +142,10 @@ class Merge(Connector):
             live_at = max((other.delivered_at for other in open_ended if other is not feed), default=-inf)
             states |= partitions.update(newly_caught_up, live_at)
         return states
+
+    def _palm_is_blank(self) -> bool | None:
+        answers = {hooks_of(source)._palm_is_blank() for source in self.sources.values()}
+        return True if True in answers else None if None in answers else False
 
     def ack(self, position: Any) -> None:
         """Internal: have each source's thread acknowledge its position."""

@@ -89,14 +89,14 @@ class WrittenFiles(NamedTuple):
     def rewrite_all(self, schema: Schema) -> None:
         for name in self.list_names():
             written = written_schema(self._keep_integers(name, schema))
-            with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
+            with self.location.open_for_writing(name, self.scratch, compress_as=self.location.pattern) as file:
                 write_parquet(file, written, self._read(name))
 
     def _keep_integers(self, name: str, schema: Schema) -> Schema:
         """Return the schema with integers in those widened columns in which the file has them."""
         if not any(map(is_widened, schema)):
             return schema
-        with self.location.open_for_reading(name) as file:
+        with self.location.open_for_reading(name, compress_as=self.location.pattern) as file:
             own = {field.name: field.type for field in pyarrow.parquet.read_schema(file)}
         with_floats = []
         for field in schema:
@@ -106,7 +106,7 @@ class WrittenFiles(NamedTuple):
         return restore_floats(restore_integers(schema), with_floats)
 
     def _read(self, name: str) -> Batches:
-        with self.location.open_for_reading(name) as file:
+        with self.location.open_for_reading(name, compress_as=self.location.pattern) as file:
             yield from read_parquet(file, self.types)
 
 

@@ -29,6 +29,7 @@ from palm.connectors.files.formats.writers import encode_lines, write_file
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
+from palm.connectors.files.sink.later_jobs import is_file_replaced, mark_file_replaced, warn_of_discarded
 from palm.connectors.files.sink.merge_progress import MergeProgress
 from palm.connectors.files.sink.record_folder import Attempt, RecordFolder
 from palm.connectors.files.sink.repeated_output import RepeatedOutput
@@ -39,7 +40,9 @@ from palm.connectors.files.storage.locations import FileInfo, Location, error_te
 from palm.connectors.files.storage.many_files import find_missing, real_paths, remove_all, remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
+from palm.named_jobs import empty_input
 from palm.named_jobs.connector import JobContext, Output
+from palm.named_jobs.failure_limit import FailureLimit
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
 
@@ -52,6 +55,9 @@ LINGER_S = 5.0
 _LOG = logging.getLogger("palm.client")
 OPENED_MARKER = "opened"
 """The file that is in the hidden directory from the start of a run until `finish`."""
+
+_WITHHELD_KEY = b"withheld"
+"""The key of the record which says that the parts of a single file have been left in the hidden directory."""
 
 _PLACEHOLDER = re.compile(r"(?!\{id\})\{\w*\}")
 _BINARY_SUFFIX = re.compile(
@@ -74,6 +80,7 @@ class FileSink:
         self._write_options = write_options = write_options or WriteOptions()
         self._location = location
         self._job = job
+        self._limit = job.failure_limit or FailureLimit()
         self._target = target = location.pattern
         self._is_single_file = "{id}" not in target
         stem = split_compression(target)[0]
@@ -124,6 +131,7 @@ class FileSink:
                 self._folder.open(self._write_marker)
                 return
             location.check_bucket()
+            self._check_withheld_parts()
             # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
             # the journal has lost the record of that merge.
             if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
@@ -133,6 +141,17 @@ class FileSink:
     @property
     def location(self) -> Location:
         return self._location
+
+    def _check_withheld_parts(self) -> None:
+        """Raise ConnectorError if they are gone, or the file would get only the retried rows."""
+        location = self._location
+        if self._limit.record is None or SinkState(self._job, location.key).get(_WITHHELD_KEY) is None:
+            return
+        if OPENED_MARKER not in location.names_in(self.scratch):
+            raise ConnectorError(
+                f"the new rows of {location.url} were removed from the hidden directory {self.scratch}, so the old "
+                "output stays: start a new job"
+            )
 
     def _write_marker(self) -> None:
         marker = f"{self.scratch}/{OPENED_MARKER}"
@@ -319,11 +338,12 @@ class FileSink:
         assert self._folder is not None, "the sink is a Parquet folder"
         self._folder.prepare_first_schema()
 
-    def adopt_schema(self, schema: bytes) -> bool:
-        """See `FolderSchema.adopt`."""
+    def adopt_schema(self, schema: bytes, withheld: Sequence[str] = ()) -> bool:
+        """See `FolderSchema.adopt`. `withheld` names the workers' files that are committed but not published."""
         with self._translate_errors():
             types = self._job.types.result() if self._job.types else None
-            files = self._folder.written_files(types) if self._folder else None
+            paths = [f"{self.scratch}/{name}" for name in withheld]
+            files = self._folder.written_files(types, paths) if self._folder else None
             return self._folder_schema().adopt(schema, files)
 
     def find_missing(self, names: Sequence[str]) -> str | None:
@@ -385,8 +405,26 @@ class FileSink:
                 self._warn_of_text_columns()  # the notice of an earlier stage can arrive after the last write
                 return
             if self._is_single_file:
+                if self._withhold():
+                    return
                 self._merge()
             remove_directory(self._location, self.scratch)
+
+    def _withhold(self) -> bool:
+        """Return whether the parts must wait for a later run, because the job has too many failures."""
+        location, limit = self._location, self._limit
+        with self._job.journal.transaction(read_only=True) as tx:
+            is_exceeded = limit.is_exceeded(tx, self._job.id)
+        if is_exceeded and self._last_merged() is None:  # otherwise the file is the job's own
+            names = location.names_in(self.scratch)
+            has_new_parts = "append" not in names and any(name.endswith(".part") for name in names)
+            is_withheld = has_new_parts and (limit.is_reducing or location.exists(self._target))
+        else:
+            is_withheld = False
+        if is_withheld or limit.record is not None:
+            SinkState(self._job, location.key).save({_WITHHELD_KEY: b"" if is_withheld else None})
+        limit.has_withheld |= is_withheld
+        return is_withheld
 
     def _merge(self) -> None:
         """Merge the new part files into the output file, after any results that this job has already written there.
@@ -399,6 +437,9 @@ class FileSink:
         merged = self._last_merged()
         names = location.names_in(scratch)
         has_merged = merged is not None or "append" in names
+        if self._limit.record is not None and is_file_replaced(self._job, location):
+            warn_of_discarded(self._job, location.url)
+            return
         if f"{merged}.merged" in names:
             location.rename(f"{scratch}/{merged}.merged", self._target)
         ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
@@ -465,16 +506,24 @@ class FileSink:
 
     def _keeps_old_file(self) -> bool:
         """Whether a job without results leaves the single file as it is, instead of emptying it."""
-        return self._has_failures() or self._write_options.replace and not self._has_read()
-
-    def _has_read(self) -> bool:
+        if self._has_failures():
+            return True
         with self._job.journal.transaction(read_only=True) as tx:
-            return bool(tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [self._job.id]))
+            if tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [self._job.id]):
+                return False
+            is_blank = empty_input.is_blank(tx, self._job.id)
+        if is_blank and self._location.exists(self._target):
+            _LOG.warning("%s keeps its old content, because the job has read nothing", self._location.url)
+        return self._write_options.replace if is_blank is None else is_blank
 
     def _has_failures(self) -> bool:
         with self._job.journal.transaction(read_only=True) as tx:
             return bool(
                 tx.execute("SELECT 1 FROM palm_failures WHERE job = ? LIMIT 1", [self._job.id])
+                or tx.execute("SELECT 1 FROM palm_rejected_results WHERE job = ? LIMIT 1", [self._job.id])
+                or tx.execute(
+                    "SELECT 1 FROM palm_stream_failures WHERE job = ? AND is_late = 0 LIMIT 1", [self._job.id]
+                )
                 or tx.execute("SELECT 1 FROM palm_emitted WHERE job = ? AND failures > 0 LIMIT 1", [self._job.id])
             )
 
@@ -494,6 +543,8 @@ class FileSink:
                 WHERE palm_merged_files.last_part = ? RETURNING job""",
                 [self._location.key, last, self._job.token, before],
             )
+            if changed and before is None:
+                mark_file_replaced(tx, self._job, self._location)
         if not changed:
             raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
 

@@ -245,10 +245,11 @@ class RecordFolder:
         if self._location.has_buckets:
             self._early_listing = BackgroundCall(self._published_files)
 
-    def written_files(self, types: ColumnType) -> WrittenFiles:
+    def written_files(self, types: ColumnType, withheld: Sequence[str] = ()) -> WrittenFiles:
+        """`withheld` has the paths of the workers' files that are committed, but have not been passed to `publish`."""
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow
 
-        return WrittenFiles(self._location, cache(self._own_files), self._scratch, types)
+        return WrittenFiles(self._location, cache(lambda: [*self._own_files(), *withheld]), self._scratch, types)
 
     def _open_type_check(self) -> TypeCheck:
         from palm.connectors.files.sink.type_conflicts import TypeCheck  # imports pyarrow

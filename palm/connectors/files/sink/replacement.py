@@ -4,6 +4,8 @@
 2. The job writes its new files to the hidden directory, and `stage` records them.
 3. `finish` commits a plan, publishes the staged files, and only then deletes the old files of their partitions.
 
+Above `max_failures`, step 3 publishes only the partitions that have no old files, and a later run does the rest.
+
 `replacement_state.py` describes the records, which let the next run continue after a crash at any step.
 """
 
@@ -15,12 +17,15 @@ from typing import Callable, Iterable, Mapping, Sequence
 
 from palm.connectors.files.job_files import describe_partitions
 from palm.connectors.files.sink.folder_layout import FolderLayout
+from palm.connectors.files.sink.later_jobs import compare_folder, warn_of_discarded
 from palm.connectors.files.sink.replacement_state import ReplacementState, digest_of
 from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.files.storage.many_files import find_missing, remove_all, remove_empty_directories, rename_all
 from palm.errors import ConnectorError
+from palm.named_jobs import empty_input
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.failure_limit import FailureLimit
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER
 
@@ -39,6 +44,7 @@ class Replacement:
         self._layout = layout
         self._scratch = scratch
         self._job = job
+        self._limit = job.failure_limit or FailureLimit()
         self._state = ReplacementState(SinkState(job, location.key))
 
     def open(self) -> None:
@@ -75,6 +81,8 @@ class Replacement:
         Returns the names of the published files.
         """
         self._resume_plan()  # the journal may have been unavailable during the last call
+        if self._limit.record is not None:
+            self._follow_other_jobs(self._limit.record.earlier_tokens)
         staged = self.staged_files()
         replaced, kept = self._divide_by_partition(self.old_files(), staged.values())
         reason = _reason_to_keep(self._job, has_results=bool(staged))
@@ -87,9 +95,15 @@ class Replacement:
                 self._remove_scratch()
             return []
 
+        with self._job.journal.transaction(read_only=True) as tx:
+            is_exceeded = self._limit.is_exceeded(tx, self._job.id)
+        if is_exceeded and (replaced or self._limit.is_reducing):
+            self._limit.has_withheld = True
+            return [] if self._limit.is_reducing else self._publish_new_partitions(staged, match_schema)
+
         match_schema(self._find_unpublished(staged), kept)
         if not staged:
-            log.warning("emptying %s, because the job has read rows and none had a result", self._location.url)
+            log.warning("emptying %s, because the job has no results", self._location.url)
         self._state.save_plan(replaced)
         self._run_plan(replaced)
         self._remove_scratch()
@@ -109,6 +123,16 @@ class Replacement:
                 foreign[0],
                 len(foreign),
             )
+
+    def _follow_other_jobs(self, earlier_tokens: Sequence[str]) -> None:
+        """Bring the records up to date with the replacements that were made while this job was above its limit."""
+        old, partition_of = self.old_files(), self._layout.partition_of
+        of_earlier_jobs, lost = compare_folder(self._job, self._layout, old, earlier_tokens)
+        if of_earlier_jobs or lost:
+            self._state.save_old_files(name for name in [*old, *of_earlier_jobs] if partition_of(name) not in lost)
+        if stale := [final for final in self.staged_files().values() if partition_of(final) in lost]:
+            warn_of_discarded(self._job, describe_partitions(self._layout.folder_url, set(map(partition_of, stale))))
+            self.unstage(stale)
 
     def _divide_by_partition(self, old: Sequence[str], new: Iterable[str]) -> tuple[list[str], list[str]]:
         """Return the old files that the new ones replace, and those that stay."""
@@ -130,6 +154,25 @@ class Replacement:
         return [hidden for hidden in staged if hidden in present]
 
     # -- publishing and deleting --------------------------------------------------------------------------------------
+
+    def _publish_new_partitions(
+        self, staged: Mapping[str, str], match_schema: Callable[[list[str], list[str]], None]
+    ) -> list[str]:
+        """Publish the staged files that replace nothing. This needs no plan, because nothing is deleted."""
+        old = self.old_files()
+        occupied = set(map(self._layout.partition_of, old))
+        new = {hidden: final for hidden, final in staged.items() if self._layout.partition_of(final) not in occupied}
+        if not new:
+            return []
+        unpublished = self._find_unpublished(new)
+        try:
+            match_schema(unpublished, old)
+        except ConnectorError:  # they may fit once the other partitions are replaced
+            return []
+        self._state.check_owner()
+        rename_all(self._location, new)
+        self.unstage(new.values())
+        return list(new.values())
 
     def _resume_plan(self) -> None:
         replaced = self._state.load_plan()
@@ -202,14 +245,13 @@ def _reason_to_keep(job: JobContext, *, has_results: bool) -> str:
             FROM palm_jobs WHERE id = ? AND token = ?""",
             [FAILED_RESULTS_NUMBER, job.id, job.token],
         )
+        is_empty_result = bool(rows) and rows[0][0] <= 0 and empty_input.is_blank(tx, job.id) is False
     if not rows:
         return "the job has been deleted"
     [(sent, delivered, failed_keys, failed_results)] = rows
-    if not sent:
-        return "the job has read nothing"
-    if failed_keys:
-        return "some keys of the job's reduction have failed"
-    if not delivered:
+    if sent <= 0:
+        return "" if is_empty_result else "the job has read nothing"
+    if not delivered and not failed_keys:  # a reduction leaves its messages unfinished if a key has failed
         return "every message of the job has failed"
     has_failures = delivered < sent or failed_results
     if has_failures and not has_results:

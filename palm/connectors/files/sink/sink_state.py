@@ -39,8 +39,11 @@ class SinkState:
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Change records atomically. None deletes one. Raises JobTakenOver if this process has lost the job."""
         with self._job.journal.transaction() as tx:
-            if self._lock_job(tx):
-                self._records.save(tx, [(self._sink, key, value) for key, value in records.items()])
+            self.save_in(tx, records)
+
+    def save_in(self, tx: Transaction, records: Mapping[bytes, bytes | None]) -> None:
+        if self._lock_job(tx):
+            self._records.save(tx, [(self._sink, key, value) for key, value in records.items()])
 
     def check_owner(self) -> None:
         """Raise JobTakenOver if this process has lost the job."""

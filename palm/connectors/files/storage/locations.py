@@ -393,8 +393,8 @@ class Location:
             return _single_file_archive(file, name)[1]
 
     @contextmanager
-    def open_for_reading(self, name: str, *, decompress: bool = True) -> Iterator[BinaryIO]:
-        compression = split_compression(name)[1] if decompress else None
+    def open_for_reading(self, name: str, *, decompress: bool = True, compress_as: str = "") -> Iterator[BinaryIO]:
+        compression = split_compression(compress_as or name)[1] if decompress else None
         with ExitStack() as stack:
             file = stack.enter_context(self._open_input(name))
             if compression == "zip":
