@@ -45,7 +45,7 @@ def loans(tmp_path_factory):
         with palm.Client(deployment.endpoint, journal=url) as client:
             with pytest.raises(NoSuchLoan):
                 client.enqueue("loans.get", b"", id="seven").result(timeout=120)
-            client.run("rows", [b""], "loans.get")
+            client.run("rows", [b""], "loans.get", max_failures=None)
             yield deployment, client, url
 
 

@@ -59,7 +59,7 @@ class FrameJobs:
         log, handler = logging.getLogger("palm.client.data"), logging.handlers.BufferingHandler(1000)
         log.addHandler(handler)
         try:
-            self.run = self.client.run(name, files, route, into=sink, direct=self._direct)
+            self.run = self.client.run(name, files, route, into=sink, direct=self._direct, max_failures=None)
         finally:
             log.removeHandler(handler)
         self.warnings = [record.getMessage() for record in handler.buffer]

@@ -97,7 +97,7 @@ class Lake:
         self.store.requests.clear()
         try:
             self.last_run = self.client.run(
-                name, source, f"sales.{function}", into=sink, direct=self.direct, headers=headers
+                name, source, f"sales.{function}", into=sink, direct=self.direct, headers=headers, max_failures=None
             )
         finally:
             logger.removeHandler(handler)

@@ -90,7 +90,9 @@ class Nights:
         continues = f"job-{job - 1}" if job else None
         source = Files(self._folder / "in-*", incremental=True, continues=continues, types=types, chunk=chunk)
         sink = Files(self._folder / out, partition_by=partition_by)
-        return self.client.run(f"job-{job}", source, f"prices.{function}", into=sink, direct=self._direct)
+        return self.client.run(
+            f"job-{job}", source, f"prices.{function}", into=sink, direct=self._direct, max_failures=None
+        )
 
 
 @pytest.fixture

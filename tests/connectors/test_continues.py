@@ -67,7 +67,7 @@ class Jobs:
     def run(self, name, path="in", route="rows.copy", continues=None, out="out/{id}.jsonl", **options):
         self._caplog.clear()
         source = Files(self.folder / path, incremental=True, continues=continues)
-        return self.client.run(name, source, route, into=Files(self.folder / out), **options)
+        return self.client.run(name, source, route, into=Files(self.folder / out), max_failures=None, **options)
 
     def column(self, name="n"):
         lines = [line for file in self.folder.glob("out/**/*.jsonl") for line in file.read_text().splitlines()]
@@ -310,7 +310,7 @@ def test_unreadable_rows_are_loaded_by_renaming_their_file_or_replacing_their_da
     def load(name, path, *, replace=False, **options):
         source = Files(jobs.folder / path, incremental=not replace, **options)
         lake = Files(jobs.folder / "out/{id}.jsonl", partition_by="day", replace=replace)
-        run = jobs.client.run(name, source, "rows.sale", into=lake, direct=direct)
+        run = jobs.client.run(name, source, "rows.sale", into=lake, direct=direct, max_failures=None)
         return [str(failure.error) for failure in run.failures()]
 
     jobs.write("in/a.csv", "day,n\n30/11/2026,1\n30/11/2026,two\n")

@@ -85,7 +85,9 @@ def outcomes_for(sim: Simulation, path: Path, content: str, function: str, **opt
     """Run a function on the rows of a CSV file, and return each row's result or error message."""
     path.write_text(content)
     sim.serve(Shop, name="shop")
-    run = sim.client().run("job", Files(path, **options), f"shop.{function}", returns=list | dict | int)
+    run = sim.client().run(
+        "job", Files(path, **options), f"shop.{function}", returns=list | dict | int, max_failures=None
+    )
     return [str(outcome.error) if outcome.error else outcome.results[0] for outcome in run.outcomes()]
 
 

@@ -82,7 +82,7 @@ def run_nights(client: Client, folder: Path, nights: Any, route: Any, sink: File
         for id, table in enumerate(tables, 10 * night):
             pq.write_table(table.append_column("id", [[id]]), folder / f"{id:02}.parquet")
         source = Files(folder / "*.parquet", incremental=len(nights) > 1)
-        assert list(client.run("job", source, route, into=sink, direct=direct).failures()) == []
+        assert list(client.run("job", source, route, into=sink, direct=direct, max_failures=None).failures()) == []
 
 
 def warnings_in(caplog: Any) -> list[str]:
@@ -176,7 +176,9 @@ def test_a_wrong_type_changes_no_published_file(
 ):
     client, out = start(sim, tmp_path), tmp_path / "out"
     source, sink = Files(tmp_path / "*.parquet", incremental=not is_retry), Files(out / "{id}.parquet")
-    run = partial(client.run, "job", source, ["tips.picky", f"tips.{function}"], into=sink, direct=direct)
+    run = partial(
+        client.run, "job", source, ["tips.picky", f"tips.{function}"], into=sink, direct=direct, max_failures=None
+    )
     add_values = partial(pq.write_table, FULL.append_column("id", [[1]]), tmp_path / "1.parquet")
     pq.write_table(EMPTY.append_column("id", [[0]]), tmp_path / "0.parquet")
     if is_retry:
@@ -209,7 +211,10 @@ def test_a_provisional_type_settles_nothing_in_the_next_layer(sim, tmp_path, dir
         for folder, stage, name in layers:
             source = Files(tmp_path / folder / "*.parquet", incremental=True, chunk=1 if stage == "parse" else None)
             sink = Files(tmp_path / name / "{id}.parquet")
-            assert list(client.run(name, source, f"tips.{stage}", into=sink, direct=direct).failures()) == []
+            assert (
+                list(client.run(name, source, f"tips.{stage}", into=sink, direct=direct, max_failures=None).failures())
+                == []
+            )
     columns = [pq.read_table(file)["count"] for file in tmp_path.glob("silver/*.parquet")]
     assert {column[0].as_py() for column in columns} == {None, 1 / 3}
     assert function == "row" or pa.null() not in [column.type for column in columns]
@@ -232,7 +237,7 @@ def test_a_retry_knows_the_type_without_reading_the_source(sim, tmp_path, monkey
     for refused in 0, -1:
         monkeypatch.setattr(Tables, "refused", refused)
         source, sink = Files(tmp_path / "in.parquet"), Files(tmp_path / "out/{id}.parquet")
-        client.run("job", source, ["tips.picky", "tips.frame"], into=sink, direct=direct)
+        client.run("job", source, ["tips.picky", "tips.frame"], into=sink, direct=direct, max_failures=None)
         client.named_jobs.retry("job")
     assert pq.read_table(tmp_path / "out")["tip"].type == pa.float64()
 
@@ -276,7 +281,7 @@ def run_text_nights(sim, folder, cells, function, direct, format="csv", **option
         else:
             frame.to_parquet(path)
         source, sink = Files(folder / f"*.{format}", incremental=True, **options), Files(folder / "out/{id}.parquet")
-        client.run("job", source, f"tips.{function}", into=sink, direct=direct)
+        client.run("job", source, f"tips.{function}", into=sink, direct=direct, max_failures=None)
 
 
 @both_kinds

@@ -97,7 +97,9 @@ class Jobs:
         self._caplog.clear()
         output = self.folder / (name := name or f"job{self._count}")
         source = palm.Files(self.folder / "in" / pattern, **options)
-        run = self.client.run(name, source, route, into=palm.Files(output / "{id}.jsonl"), direct=self._direct)
+        run = self.client.run(
+            name, source, route, into=palm.Files(output / "{id}.jsonl"), direct=self._direct, max_failures=None
+        )
         self.warnings = [record.getMessage() for record in self._caplog.records if record.name == "palm.client.data"]
         self.errors = [str(failure.error) for failure in run.failures()]
         lines = [line for file in output.glob("*.jsonl") for line in file.read_text().splitlines()]

@@ -121,7 +121,9 @@ def test_each_request_of_a_job_fails_in_turn(s3, client, source, sink):
         failed, folder = s3.fail_request(number, 403), f"team/out [{number}]/"
         for _ in range(2):
             try:
-                client.run(str(number), s3.files(source), "letters.echo", into=s3.files(folder + sink))
+                client.run(
+                    str(number), s3.files(source), "letters.echo", into=s3.files(folder + sink), max_failures=None
+                )
                 break
             except ConnectorError as error:
                 assert "planted" in str(error) or "Forbidden" in str(error) or "AccessDenied" in str(error)
@@ -139,7 +141,13 @@ def test_credentials_that_expire_at_any_request_are_named(s3, client):
     for number in count(0, 1 if ALL else 9):
         failed = s3.fail_request(number, 400, stays_down=True)
         try:
-            client.run(str(number), s3.files("team/in/day1"), "letters.echo", into=s3.files(f"out/{number}.jsonl"))
+            client.run(
+                str(number),
+                s3.files("team/in/day1"),
+                "letters.echo",
+                into=s3.files(f"out/{number}.jsonl"),
+                max_failures=None,
+            )
         except ConnectorError as error:
             assert "planted" in str(error), failed[0]
         if not failed:

@@ -57,7 +57,9 @@ class Nights:
         if self._caplog is not None:
             self._caplog.clear()
         options.setdefault("into", Files(self.sim.folder / "out/{id}.jsonl"))
-        return self.client.run("job", source or Files(self.inbox, incremental=True), route, **options)
+        return self.client.run(
+            "job", source or Files(self.inbox, incremental=True), route, max_failures=None, **options
+        )
 
     def rows(self):
         files = sorted((self.sim.folder / "out").glob("*.jsonl"))

@@ -200,7 +200,7 @@ def test_tombstones_and_results_that_kafka_cannot_take_fail_alone(broker: Broker
     large = json.dumps({"user": "x" * 2000}).encode()
     source, sink = broker.topic([b'{"user": "ann"}', None, large, b"{}", b'{"user": 7}']), broker.topic([])
     into = Kafka(broker.servers, sink, key="user", config={"message.max.bytes": 2000})
-    run = client.run("job", Kafka(broker.servers, source, follow=False), "letters.echo", into=into)
+    run = client.run("job", Kafka(broker.servers, source, follow=False), "letters.echo", into=into, max_failures=None)
     assert [type(outcome.error) for outcome in run.failures()] == [UnreadableRecord, ResultRejected, ResultRejected]
     assert sorted(record.key() for record in broker.records(sink)) == [b"7", b"ann"]
 
@@ -275,10 +275,10 @@ def test_the_manuals_example_counts_a_backlog_in_several_partitions(broker, serv
 
 def test_the_command_line_resets_a_watermark_and_replays_late_events(served, letters, client, tmp_path) -> None:
     hits = [{"page": "/", "at": at, "newcomers": 1} for at in (5, 500, 6)]
-    assert client.run("hits", hits, "minutes.add").stream.late == 1
+    assert client.run("hits", hits, "minutes.add", max_failures=None).stream.late == 1
     for action in (["reset-watermark", "hits", "--to", "0"], ["retry", "hits", "--late"]):
         assert main(["jobs", *action, "--journal", f"{tmp_path}/journal.db"]) == 0
-    run = client.run("hits", hits, "minutes.add")
+    run = client.run("hits", hits, "minutes.add", max_failures=None)
     assert json.loads([*run.outcomes()][-1].results[0])["value"]["newcomers"] == 2 and not run.stream.late
 
 
@@ -308,7 +308,9 @@ def test_a_relay_keeps_keys_headers_timestamps_and_tombstones(broker, served, cl
 def test_a_record_above_the_topics_limit_repeats_no_other(broker, client, config) -> None:
     sink = broker.topic([], config={"max.message.bytes": "2000"})
     into = Kafka(broker.servers, sink, config=config | {"batch.num.messages": 2})
-    run = client.run("job", [*numbers(0, 10), b"x" * 5000, *numbers(10, 20)], "letters.echo", into=into)
+    run = client.run(
+        "job", [*numbers(0, 10), b"x" * 5000, *numbers(10, 20)], "letters.echo", into=into, max_failures=None
+    )
     assert [outcome.sequence for outcome in run.failures()] == [10]
     assert sorted(record.value() for record in broker.records(sink)) == sorted(numbers(0, 20))
 
@@ -317,7 +319,7 @@ def test_typed_values_pass_from_a_topic_to_a_topic_and_to_parquet(broker, client
     row = b'{"account": "/wA=", "amount": 99999999999999.90, "count": 18446744073709551617, "at": "%b"}'
     source, sink = broker.topic([row % b"2024-02-29T01:02:03.000004+02:00", row % b"soon"]), broker.topic([])
     into = [Kafka(broker.servers, sink), Files(tmp_path / "out.parquet")]
-    run = client.run("job", Kafka(broker.servers, source, follow=False), "payments.copy", into=into)
+    run = client.run("job", Kafka(broker.servers, source, follow=False), "payments.copy", into=into, max_failures=None)
 
     at = datetime(2024, 2, 28, 23, 2, 3, 4, UTC)
     expected = stream_servers.Payment(b"\xff\x00", Decimal("99999999999999.90"), 2**64 + 1, at)
@@ -425,7 +427,10 @@ def test_transaction_markers_and_aborted_records_are_neither_lag_nor_loss(broker
     wait_until(
         lambda: [one.result().offset for one in broker.admin.list_offsets(end).values()] == [4], 30, lambda: topic
     )
-    assert client.run(topic, Kafka(broker.servers, topic, follow=False), "letters.echo").ledger.sent == 1
+    assert (
+        client.run(topic, Kafka(broker.servers, topic, follow=False), "letters.echo", max_failures=None).ledger.sent
+        == 1
+    )
     assert broker.committed(f"palm-{topic}", topic) == 4
 
 
@@ -460,7 +465,7 @@ def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, cli
     rows = [{"key": key, "pace": pace, "n": n, "gate": str(gate)} for n, (key, pace) in enumerate(updates)]
     route, sink = f"updates.{'record' if builds_records else 'row'}", Kafka(broker.servers, topic, key="key")
     for _ in range(2):
-        client.run(topic, rows, route, into=sink)
+        client.run(topic, rows, route, into=sink, max_failures=None)
         gate.touch()
         client.named_jobs.retry(topic)
     written = [(dict(record.headers())["palm-id"], json.loads(record.value())) for record in broker.records(topic)]
@@ -475,11 +480,11 @@ def test_retry_of_a_reduction_adds_a_total_unless_compaction_drops_one(broker, s
     topic, gate = broker.topic([], config={"cleanup.policy": policy}), tmp_path / "gate"
     is_refused = key and policy == "compact"
     rows = [{"key": 1, "gate": str(path)} for path in (tmp_path, tmp_path, gate)]
-    client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key))
+    client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key), max_failures=None)
     gate.touch()
     client.named_jobs.retry(topic)
     with pytest.raises(BadRequest, match="keyed sink") if is_refused else nullcontext():
-        client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key))
+        client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key), max_failures=None)
     assert [json.loads(record.value())["n"] for record in broker.records(topic)] == ([2] if is_refused else [2, 1])
 
 

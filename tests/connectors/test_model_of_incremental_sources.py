@@ -116,7 +116,7 @@ def test_each_row_arrives_once_and_each_change_fails_once(
             files = CutShort(store.mirror(inbox.folder) if in_bucket else inbox.folder, incremental=True)
             files.batches = batches
             source, route = (Merge(files=files), "rows.unwrap") if is_merged else (files, "rows.copy")
-            return client.run("job", source, route, into=Table("numbers"))
+            return client.run("job", source, route, into=Table("numbers"), max_failures=None)
 
         for _ in range(NIGHTS):
             inbox.disturb_finished_files()

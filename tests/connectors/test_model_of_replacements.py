@@ -302,7 +302,7 @@ def test_each_request_of_a_replacement_on_s3_fails_in_turn(s3, client: Client) -
 
     def load(name: str, folder: str, rows: list[dict]) -> None:
         sink = s3.files(f"{folder}/{{id}}.jsonl", replace=True, partition_by="day")
-        client.run(f"{folder}-{name}", rows, "letters.echo", into=sink)
+        client.run(f"{folder}-{name}", rows, "letters.echo", into=sink, max_failures=None)
 
     def rows_in(folder: str) -> set[tuple[str, int]]:
         files = s3.contents(f"{folder}/day").items()

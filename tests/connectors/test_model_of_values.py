@@ -233,7 +233,7 @@ def check_job(sim, rng, column, *, is_direct, is_folder):
     client = sim.client()
     for number, values in enumerate(runs):
         write_source(root / "in" / str(number), column, shape, values, is_csv)
-        client.run(name, source, f"{name}.{function}", into=sink, direct=is_direct)
+        client.run(name, source, f"{name}.{function}", into=sink, direct=is_direct, max_failures=None)
 
     stored = stored_values(root / "out", column, shape)
     sent = ordinary | others
@@ -302,7 +302,7 @@ def test_nan_fails_its_row_in_a_column_that_inherits_its_decimal_type(sim, is_di
     (sim.folder / "in.csv").write_text("id,price\n1,NaN\n2,9.50\n")
     source, sink = Files(sim.folder / "in.csv"), Files(sim.folder / "out" / path)
 
-    run = sim.client().run("job", source, "shop.load_as_dict", into=sink, direct=is_direct)
+    run = sim.client().run("job", source, "shop.load_as_dict", into=sink, direct=is_direct, max_failures=None)
 
     assert pyarrow.parquet.read_table(sim.folder / "out")["price"].to_pylist() == [Decimal("9.50")]
     assert run.ledger.failed == 1
@@ -330,7 +330,7 @@ def test_rejected_decimals_name_their_cause_and_remedy(sim, monkeypatch, is_dire
 
     for number, rows in enumerate(["1,NaN\n2,9.50", "3,50000000000000000000.0000000000000000006\n4,1"]):
         (sim.folder / f"{number}.csv").write_text(f"id,price\n{rows}\n")
-        client.run("load", source, "shop.load", into=sink, direct=is_direct)
+        client.run("load", source, "shop.load", into=sink, direct=is_direct, max_failures=None)
 
     assert sorted(pyarrow.parquet.read_table(sim.folder / "out")["price"].to_pylist()) == [1, Decimal("9.50")]
     not_finite, too_long = (str(failure.error) for failure in client.named_jobs.failures("load"))
@@ -359,7 +359,9 @@ def test_unstorable_messages_fail_whole_and_the_rest_share_a_file(seed):
         source = sim.folder / "in.csv"
         source.write_text("id,price\n" + "".join(f"{item.id},{item.price}\n" for item in items))
 
-        run = sim.client().run("job", Files(source), "shop.with_gifts", into=Files(sim.folder / "{id}.parquet"))
+        run = sim.client().run(
+            "job", Files(source), "shop.with_gifts", into=Files(sim.folder / "{id}.parquet"), max_failures=None
+        )
 
         files = [sorted(pyarrow.parquet.read_table(path)["id"].to_pylist()) for path in sim.folder.glob("*.parquet")]
         expected = [id for id in range(60) if id not in bad for _ in range(id % 3 + 1)]
@@ -416,7 +418,7 @@ def test_nanoseconds_fail_alone_in_a_field_or_a_folder_of_microseconds(sim, name
 
     for number, values in enumerate([{0: 1000}, {1: 1001, 2: 2000}]):
         write_source(sim.folder / f"in/{number}", column, shape, values, is_csv=False)
-        client.run("job", source, f"rows.{function}", into=sink, direct=is_direct)
+        client.run("job", source, f"rows.{function}", into=sink, direct=is_direct, max_failures=None)
 
     assert stored_values(sim.folder / "out", column, shape) == {0: 1000, 2: 2000}
     [failure] = client.named_jobs.failures("job")

@@ -104,7 +104,13 @@ def write_folder(folder, function, rows, batch, broken, crash_at_s):
         client = sim.client()
         sim.at(crash_at_s, lambda: sim.crash(client))
         for server.broken in (broken, ()):
-            run = client.run("job", Slowly(rows, batch), f"catalog.{function}", into=Files(folder / "{id}.parquet"))
+            run = client.run(
+                "job",
+                Slowly(rows, batch),
+                f"catalog.{function}",
+                into=Files(folder / "{id}.parquet"),
+                max_failures=None,
+            )
             failures = {outcome.sequence: outcome.error for outcome in run.failures()}
             client.named_jobs.retry("job")
     return sorted(folder.iterdir()), failures
@@ -172,7 +178,11 @@ def test_wide_numbers_of_a_source_fit_every_file(tmp_path):
         client = sim.client()
         for server.broken in ([2**64 - 1], []):
             client.run(
-                "job", Files(tmp_path / "in.parquet"), "catalog.untyped", into=Files(tmp_path / "out/{id}.parquet")
+                "job",
+                Files(tmp_path / "in.parquet"),
+                "catalog.untyped",
+                into=Files(tmp_path / "out/{id}.parquet"),
+                max_failures=None,
             )
             client.named_jobs.retry("job")
     assert read_with_duckdb(tmp_path / "out") == table.to_pylist()

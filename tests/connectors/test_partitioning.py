@@ -98,7 +98,9 @@ def test_all_partitions_share_one_schema(simulated: Client, tmp_path: Path, suff
 )
 def test_a_result_without_a_partition_fails_alone(simulated: Client, tmp_path: Path, bad: Any, cause: str) -> None:
     rows = [json.dumps(row).encode() for row in ({"key": "a", "n": 1}, bad, {"key": "", "n": 2})]
-    run = simulated.run("job", rows, "letters.echo", into=Files(tmp_path / "{id}.parquet", partition_by="key"))
+    run = simulated.run(
+        "job", rows, "letters.echo", into=Files(tmp_path / "{id}.parquet", partition_by="key"), max_failures=None
+    )
     assert [(failure.sequence, cause in str(failure.error)) for failure in run.failures()] == [(1, True)]
     assert pyarrow.dataset.dataset(tmp_path, partitioning="hive").to_table().sort_by("n").to_pydict() == {
         "n": [1, 2],
@@ -109,7 +111,7 @@ def test_a_result_without_a_partition_fails_alone(simulated: Client, tmp_path: P
 @pytest.mark.parametrize("value", [datetime(2026, 12, 30, 1), Decimal("1.5"), b"bytes"])
 def test_a_value_that_is_text_only_in_json_fails(simulated: Client, tmp_path: Path, value: Any) -> None:
     sink = Files(tmp_path / "{id}.jsonl", partition_by="key")
-    [failure] = simulated.run("job", [{"key": value, "n": 1}], "letters.echo", into=sink).failures()
+    [failure] = simulated.run("job", [{"key": value, "n": 1}], "letters.echo", into=sink, max_failures=None).failures()
     assert "needs text, integers" in str(failure.error) and not names_in(tmp_path)
 
 
@@ -117,7 +119,7 @@ def test_a_value_that_is_text_only_in_json_fails(simulated: Client, tmp_path: Pa
 def test_returned_tables_are_partitioned(sim: Simulation, tmp_path: Path, suffix: str) -> None:
     sim.serve(Shop, name="shop")
     sink = Files(tmp_path / f"{{id}}.{suffix}", partition_by="day")
-    run = sim.client().run("job", [[1, 2, 1], [], [0.5], [None]], "shop.table", into=sink)
+    run = sim.client().run("job", [[1, 2, 1], [], [0.5], [None]], "shop.table", into=sink, max_failures=None)
     assert [failure.sequence for failure in run.failures()] == [2]
     table = pyarrow.dataset.dataset(tmp_path, format=suffix.removesuffix("l"), partitioning="hive").to_table()
     assert [(row["day"], row["n"]) for row in table.to_pylist()] == [(1, 0), (1, 2), (2, 1), (None, 0)]

@@ -67,7 +67,7 @@ def serve(sim, instances=1):
 def run_job(sim, direct, glob="in/*", function="plain", **options):
     """Return the sorted results."""
     source, sink = Files(f"{ROOT}/{glob}", **options), Files(sim.folder / "out/{id}.jsonl")
-    run = sim.client().run("job", source, f"rows.{function}", into=sink, direct=direct)
+    run = sim.client().run("job", source, f"rows.{function}", into=sink, direct=direct, max_failures=None)
     assert not run.ledger.failed
     return sorted(int(line) for path in sim.folder.glob("out/*.jsonl") for line in path.read_text().split())
 

@@ -42,10 +42,10 @@ def test_rows_know_their_file_and_line_also_when_retried(route, monkeypatch):
         (sim.folder / "b.jsonl").write_text("".join(f'{{"file":"b.jsonl","line":{n}}}\n' for n in range(1, 41)))
         client = sim.client()
         monkeypatch.setattr(Where, "is_broken", route == ["where.row"])
-        client.run("job", Files(sim.folder / "*.*"), route, window=4)
+        client.run("job", Files(sim.folder / "*.*"), route, window=4, max_failures=None)
         Where.is_broken = False
         client.named_jobs.retry("job")
-        run = client.run("job", Files(sim.folder / "*.*"), route, window=4)
+        run = client.run("job", Files(sim.folder / "*.*"), route, window=4, max_failures=None)
         results = [json.loads(result) for outcome in run.outcomes() for result in outcome.results]
     assert len(results) == 44 and all(result[:2] == result[2:] for result in results)
 
@@ -61,7 +61,7 @@ def test_oversized_record_fails_only_a_function_that_reads_it():
 
     with simulate(Where, name="where") as sim:
         client = sim.client()
-        assert client.run("other", Keys(), "where.same").ledger.delivered == 3
-        small, large, none = client.run("job", Keys(), "where.key").outcomes()
+        assert client.run("other", Keys(), "where.same", max_failures=None).ledger.delivered == 3
+        small, large, none = client.run("job", Keys(), "where.key", max_failures=None).outcomes()
         assert (small.results, none.results) == ([b"small"], [b"none"]) and "exceed 7168 bytes" in str(large.error)
         assert client.call("where.key", b"") == b"none"

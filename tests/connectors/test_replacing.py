@@ -45,7 +45,7 @@ def out(tmp_path: Path) -> Path:
 
 
 def load(client: Client, name: str, rows: Any, out: Path, file: str = "{id}.jsonl", **options: Any) -> Any:
-    return client.run(name, rows, "rows.copy", into=Files(out / file, **options))
+    return client.run(name, rows, "rows.copy", into=Files(out / file, **options), max_failures=None)
 
 
 def numbers(*values: int, **columns: Any) -> list[dict]:
@@ -122,13 +122,13 @@ def test_the_old_files_stay_if_another_sink_rejects_everything_or_fails(client: 
     load(client, "first", numbers(1), out)
     sinks = [Files(out / "{id}.jsonl", replace=True), Slow()]
     try:
-        client.run("second", numbers(2), "rows.copy", into=sinks)
+        client.run("second", numbers(2), "rows.copy", into=sinks, max_failures=None)
     except OSError:
         assert isinstance(error, OSError)
     assert numbers_in(out) == [1]
     sinks[1].is_fixed = True
     client.named_jobs.retry("second")
-    client.run("second", numbers(2), "rows.copy", into=sinks)
+    client.run("second", numbers(2), "rows.copy", into=sinks, max_failures=None)
     assert numbers_in(out) == [2]
 
 

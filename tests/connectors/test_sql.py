@@ -82,7 +82,9 @@ def test_a_job_copies_rows_within_the_journals_database(db: Database, letters: C
     db("CREATE TABLE sales (id INTEGER, total REAL CHECK (total > 0))")
     with Client(letters.endpoint, journal=db.url) as client:
         source = Query("SELECT * FROM orders WHERE id > ?; ", [0])
-        run = client.run("copy", source, "letters.echo", into=[Table("sales", url=db.url), Table("created")])
+        run = client.run(
+            "copy", source, "letters.echo", into=[Table("sales", url=db.url), Table("created")], max_failures=None
+        )
     assert [(one.sequence, type(one.error)) for one in run.failures()] == [(0, ResultRejected), (1, ResultRejected)]
     expected = [(n, n - 2.5) for n in range(3, 100)]
     assert sorted(db("SELECT * FROM sales")) == sorted(db("SELECT * FROM created")) == expected
@@ -127,7 +129,7 @@ def test_a_table_without_a_key_stops_the_job_until_it_has_one(db: Database, clie
 def test_results_that_do_not_fit_fail_alone(db: Database, client: Client) -> None:
     db("CREATE TABLE sales (n BIGINT NOT NULL, note TEXT, palm_id TEXT UNIQUE)")
     results = [{"n": 1}, {"n": 2, "notes": ""}, {"n": None}, {"n": 2**70}, "text", {}, {"n": 3, "N": 4}, {"n": 5.0}]
-    run = client.run("job", results, "letters.echo", into=Table("sales", url=db.url))
+    run = client.run("job", results, "letters.echo", into=Table("sales", url=db.url), max_failures=None)
     errors = {one.sequence: str(one.error) for one in run.failures()}
     assert list(errors) == [1, 2, 3, 4, 5, 6] and "no column 'notes' (did you mean 'note'?)" in errors[1]
     assert sorted(db("SELECT n FROM sales")) == [(1,), (5,)]
@@ -221,10 +223,10 @@ def test_a_retried_update_does_not_overwrite_a_later_one(db: Database, writer: C
     db("INSERT INTO cities VALUES ('Rome')")
     updates = [{"id": 7, "city": "Oslo", "phone": "1"}, {"id": 7, "city": "Rome"}, {"id": 8, "city": "Oslo"}]
     table = Table("t", url=db.url, key="id")
-    assert writer.run("job", updates, "letters.echo", into=table).ledger.failed == 2
+    assert writer.run("job", updates, "letters.echo", into=table, max_failures=None).ledger.failed == 2
     db("INSERT INTO cities VALUES ('Oslo')")
     writer.named_jobs.retry("job")
-    assert writer.run("job", updates, "letters.echo", into=table).ledger.failed == 0
+    assert writer.run("job", updates, "letters.echo", into=table, max_failures=None).ledger.failed == 0
     assert sorted(db("SELECT * FROM t")) == [(7, "Rome", "1"), (8, "Oslo", None)]
 
 
@@ -238,7 +240,9 @@ def test_a_row_that_a_trigger_rejects_fails_alone(db: Database, writer: Client) 
     else:
         for n, action in ((2, "ABORT"), (4, "ROLLBACK")):
             db(f"CREATE TRIGGER t{n} BEFORE INSERT ON t WHEN NEW.n = {n} BEGIN SELECT RAISE({action}, 'not this'); END")
-    run = writer.run("job", [{"n": n} for n in range(6)], "letters.echo", into=Table("t", url=db.url))
+    run = writer.run(
+        "job", [{"n": n} for n in range(6)], "letters.echo", into=Table("t", url=db.url), max_failures=None
+    )
     assert [one.sequence for one in run.failures() if "not this" in str(one.error)] == [2, 4]
     assert sorted(db("SELECT n FROM t")) == [(0,), (1,), (3,), (5,)]
 
@@ -247,7 +251,9 @@ def test_a_row_that_violates_a_deferred_foreign_key_fails_alone(db: Database, wr
     db("CREATE TABLE parents (n INTEGER PRIMARY KEY)")
     db("INSERT INTO parents VALUES (0), (2)")
     db("CREATE TABLE t (n INTEGER PRIMARY KEY REFERENCES parents DEFERRABLE INITIALLY DEFERRED)")
-    run = writer.run("job", [{"n": n} for n in range(4)], "letters.echo", into=Table("t", url=db.url))
+    run = writer.run(
+        "job", [{"n": n} for n in range(4)], "letters.echo", into=Table("t", url=db.url), max_failures=None
+    )
     assert [one.sequence for one in run.failures() if "foreign key" in str(one.error).lower()] == [1, 3]
     assert sorted(db("SELECT n FROM t")) == [(0,), (2,)]
 
@@ -261,7 +267,7 @@ def test_other_sinks_get_only_the_rows_that_a_deferred_key_allows(letters, tmp_p
         db(f"INSERT INTO parents VALUES ({n})")
     with Client(letters.endpoint, journal=db.url) as client:
         sinks = [Table("t"), palm.Files(tmp_path / "out.jsonl")]
-        run = client.run("job", [{"n": 0}, {"n": 1}], "letters.echo", into=sinks)
+        run = client.run("job", [{"n": 0}, {"n": 1}], "letters.echo", into=sinks, max_failures=None)
     assert run.ledger.failed == 2 - len(parents)
     assert [json.loads(line)["n"] for line in (tmp_path / "out.jsonl").read_text().splitlines()] == parents
 

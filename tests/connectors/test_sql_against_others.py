@@ -121,7 +121,7 @@ def test_a_partial_update_waits_for_the_message_that_creates_its_row(updates, is
             tx.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT NOT NULL, city TEXT)")
         sim.at(crash_at_s, lambda: sim.crash(client))
         rows = [update | {"seconds": seconds} for update, seconds in updates]
-        run = client.run("job", rows, "customers.wait", into=Table("t", url=url, key="id"))
+        run = client.run("job", rows, "customers.wait", into=Table("t", url=url, key="id"), max_failures=None)
         failed = {outcome.sequence for outcome in run.failures()}
         with database.transaction() as tx:
             stored = tx.execute("SELECT id, name, city FROM t ORDER BY id")

@@ -164,6 +164,8 @@ def test_job_refuses_a_float_only_for_its_strict_field(sim, suffix, direct):
     for function in FUNCTIONS:
         out = sim.folder / function
         into = palm.Files(out / "{id}.jsonl")
-        [failure] = client.run(function, palm.Files(folder), f"feed.{function}", into=into, direct=direct).failures()
+        [failure] = client.run(
+            function, palm.Files(folder), f"feed.{function}", into=into, direct=direct, max_failures=None
+        ).failures()
         assert b'"cents":2.0' in failure.payload and "cents" in str(failure.error), function
         assert [file.read_text() for file in out.iterdir()] == ["3\n"], function

@@ -104,7 +104,7 @@ class Shop:
 
         self.costs.clear()
         url = self.url.replace("127.0.0.1", "localhost") if layout.is_external else None
-        run = self.client.run(name, rows, "letters.echo", into=Table(name, url=url, key=layout.key))
+        run = self.client.run(name, rows, "letters.echo", into=Table(name, url=url, key=layout.key), max_failures=None)
 
         assert [failure.sequence for failure in run.failures()] == sorted(rejected)
         stored = self.database(f"SELECT cents, note, shop, id::text FROM {name}")
@@ -151,7 +151,7 @@ def test_updates_of_rows_with_an_identity_share_their_round_trips(shop: Shop) ->
     shop.database("CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, n int)")
     shop.database(f"INSERT INTO t (n) SELECT 0 FROM generate_series(1, {ROWS}); DELETE FROM t WHERE id = 100")
     rows = [{"id": number + 1, "n": 1} for number in range(ROWS)]
-    run = shop.client.run("job", rows, "letters.echo", into=Table("t", key="id"))
+    run = shop.client.run("job", rows, "letters.echo", into=Table("t", key="id"), max_failures=None)
     assert [failure.sequence for failure in run.failures()] == [99]
     assert shop.database("SELECT sum(n) FROM t") == [(ROWS - 1,)]
     assert sum(shop.costs) <= len(shop.costs) * LAYOUTS["keyed"].round_trips + MAX_ROUND_TRIPS_PER_REJECTION

@@ -39,7 +39,7 @@ def client(sim: Simulation, tmp_path: Path) -> Client:
 
 @pytest.fixture(params=["ordinary", "direct"])
 def run(request: pytest.FixtureRequest, client: Client) -> Runner:
-    return partial(client.run, "job", direct=request.param == "direct")
+    return partial(client.run, "job", direct=request.param == "direct", max_failures=None)
 
 
 def written(tmp_path: Path, sink: str) -> Any:
@@ -134,7 +134,9 @@ def test_an_oversized_table_names_a_remedy_that_works(sim, tmp_path, direct, mon
 
     def failures_with(chunk):
         source = Files(tmp_path / "in.parquet", chunk=chunk)
-        return list(sim.client().run(f"job{chunk}", source, "limited.tensors", direct=direct).failures())
+        return list(
+            sim.client().run(f"job{chunk}", source, "limited.tensors", direct=direct, max_failures=None).failures()
+        )
 
     sim.serve(Limited, name="limited", allow_files=[tmp_path])
     pq.write_table(pa.table({"id": range(1000)}), tmp_path / "in.parquet")

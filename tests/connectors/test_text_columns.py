@@ -157,7 +157,9 @@ def warnings_of(sim: Simulation, tmp_path, caplog):
             sim.serve(SERVERS[name], name=name, instances=3, allow_files=[tmp_path])
         (tmp_path / "in.csv").write_text("id,cell\n" + "".join(f"{id},{cell}\n" for id in range(ROWS)))
         sinks = [Files(tmp_path / path, **sink_options) for path in into.split()]
-        job = sim.client().run("job", source or Files(tmp_path / "in.csv"), route, into=sinks, direct=direct)
+        job = sim.client().run(
+            "job", source or Files(tmp_path / "in.csv"), route, into=sinks, direct=direct, max_failures=None
+        )
         assert list(job.failures()) == []
         return [record.getMessage() for record in caplog.records if record.name == "palm.client.data"]
 
@@ -251,7 +253,9 @@ def test_a_later_stage_reports_once_the_client_has_connected_to_it(sim, tmp_path
     sim.serve(Rows, name="later")
     sim.at(1, replace_later_stage)
     route = ["rows.same", "later.doubled"]
-    sim.client(name="client").run("job", [{"total": "9.50"}], route, into=Files(tmp_path / "out.parquet"))
+    sim.client(name="client").run(
+        "job", [{"total": "9.50"}], route, into=Files(tmp_path / "out.parquet"), max_failures=None
+    )
     assert caplog.text.count("'total' (Decimal) as text") == 1
 
 

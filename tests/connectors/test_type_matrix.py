@@ -239,7 +239,7 @@ def check_table(source, function, table, client, postgres, topics, tmp_path):
     sinks += [Files(f"{stem}.{suffix}") for suffix in ("parquet", "jsonl", "csv")] + [topics.sink(stem.name)]
     records = create_source(source, rows, tmp_path / f"{name}.{source}", postgres, is_hinted)
 
-    run = client.run(name, records, f"rows.{function}", into=sinks)
+    run = client.run(name, records, f"rows.{function}", into=sinks, max_failures=None)
 
     errors = {outcome.sequence: str(outcome.error) for outcome in run.failures()}
     for id, error in errors.items():
@@ -324,7 +324,7 @@ def test_domains_and_dimensions_change_no_value(client, postgres, tmp_path, dime
     select = f"SELECT 1 AS id, {', '.join(map('{} AS {}'.format, literals, names))}"
 
     sinks = [Table(name, url=url), Files(tmp_path / "out.jsonl")]
-    run = client.run(name, Query(select, url=url), "rows.mapping", into=sinks)
+    run = client.run(name, Query(select, url=url), "rows.mapping", into=sinks, max_failures=None)
 
     assert [str(failure.error) for failure in run.failures()] == []
     as_text = "SELECT row_to_json(r)::text FROM ({}) r".format
@@ -338,7 +338,7 @@ def test_a_domain_refuses_to_round_and_parses_plain_strings(client, postgres):
     database.execute("CREATE TABLE domains (id int PRIMARY KEY, price price, doc doc, data blob)")
     rows = [{"id": 1, "price": 1.239}, {"id": 2, "price": 1.25, "doc": "[1]", "data": r"\x01"}]
 
-    run = client.run("domains", rows, "rows.mapping", into=Table("domains", url=url))
+    run = client.run("domains", rows, "rows.mapping", into=Table("domains", url=url), max_failures=None)
 
     [failure] = run.failures()
     assert "'price'" in str(failure.error) and "without changing it" in str(failure.error)

@@ -69,10 +69,12 @@ def test_each_format_holds_the_results(simulated: Client, tmp_path: Path) -> Non
 
 def test_text_stays_text_and_a_binary_result_fails_alone(sim: Simulation, simulated: Client, tmp_path: Path) -> None:
     sim.serve(Flaky, name="flaky")
-    simulated.run("text", ["123", "a\nb"], "flaky.text", into=Files(tmp_path / "text.jsonl"))
+    simulated.run("text", ["123", "a\nb"], "flaky.text", into=Files(tmp_path / "text.jsonl"), max_failures=None)
     assert (tmp_path / "text.jsonl").read_text() == '"123"\n"a\\nb"\n'
     payloads = [b'{\n"n": 1\n}', b"\xff", b"plain"]
-    run = simulated.run("bytes", payloads, "letters.echo", into=Files(tmp_path / "bytes.jsonl"), window=1)
+    run = simulated.run(
+        "bytes", payloads, "letters.echo", into=Files(tmp_path / "bytes.jsonl"), window=1, max_failures=None
+    )
     assert (tmp_path / "bytes.jsonl").read_text() == '{"n": 1}\n"plain"\n'
     assert [(outcome.sequence, type(outcome.error)) for outcome in run.failures()] == [(1, ResultRejected)]
 
@@ -99,11 +101,11 @@ def test_a_job_whose_messages_all_fail_keeps_the_old_file_until_a_retry(sim: Sim
     (path := tmp_path / "out.csv").write_text("n\n0\n")
     server, client = Flaky(), sim.client()
     sim.serve(lambda: server, name="flaky")
-    assert client.run("job", [3, 6], "flaky.row", into=Files(path)).ledger.failed == 2
+    assert client.run("job", [3, 6], "flaky.row", into=Files(path), max_failures=None).ledger.failed == 2
     assert numbers_in(path) == [0]
     server.divisor = 100
     client.named_jobs.retry("job")
-    client.run("job", [3, 6], "flaky.row", into=Files(path))
+    client.run("job", [3, 6], "flaky.row", into=Files(path), max_failures=None)
     assert numbers_in(path) == [3, 6]
 
 
@@ -178,7 +180,7 @@ def test_retried_failures_are_added_to_the_files(name: str, sim: Simulation, tmp
     simulated = sim.client()
 
     def written() -> list[int]:
-        simulated.run("job", range(1, 10), "flaky.row", into=Files(tmp_path / name))
+        simulated.run("job", range(1, 10), "flaky.row", into=Files(tmp_path / name), max_failures=None)
         return sorted(n for path in tmp_path.rglob("*.*") for n in numbers_in(path))
 
     server = Flaky()
@@ -205,7 +207,7 @@ def test_an_id_cannot_leave_the_directory(simulated: Client, tmp_path: Path) -> 
 
         def ack(self, position: Any) -> None: ...
 
-    run = simulated.run("job", Source(), "letters.echo", into=Files(tmp_path / "out/{id}.data"))
+    run = simulated.run("job", Source(), "letters.echo", into=Files(tmp_path / "out/{id}.data"), max_failures=None)
     written = {str(path.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("*.data")}
     assert written == {"out/%2E./a.data": "1", "out/%2Fb/%2F.data": "2", "out/%252E./a.data": "3"}
     assert ["too long for a file name" in str(outcome.error) for outcome in run.failures()] == [True]
@@ -248,10 +250,10 @@ def test_a_retry_does_not_repeat_a_result_in_the_sinks_that_accepted_it(simulate
                 raise ResultRejected("not 2")
 
     sinks = [Files(tmp_path / "out.txt"), Picky()]
-    assert simulated.run("job", [b"1", b"2"], "letters.echo", into=sinks).ledger.failed == 1
+    assert simulated.run("job", [b"1", b"2"], "letters.echo", into=sinks, max_failures=None).ledger.failed == 1
     sinks[1].rejects = False
     simulated.named_jobs.retry("job")
-    assert simulated.run("job", [b"1", b"2"], "letters.echo", into=sinks).ledger.delivered == 2
+    assert simulated.run("job", [b"1", b"2"], "letters.echo", into=sinks, max_failures=None).ledger.delivered == 2
     assert sorted((tmp_path / "out.txt").read_text().split()) == ["1", "2"]
 
 
@@ -365,9 +367,9 @@ def test_nanoseconds_in_text_fail_instead_of_being_rounded(sim: Simulation, tmp_
     sim.serve(Trips, name="trips")
     if name.startswith("in."):
         sim.serve(Letters, name="letters")
-        client.run("write", source, "letters.echo", into=Files(tmp_path / name), window=1)
+        client.run("write", source, "letters.echo", into=Files(tmp_path / name), window=1, max_failures=None)
         source = Files(tmp_path / name)
-    kept, *failed = client.run("job", source, "trips.copy").outcomes()
+    kept, *failed = client.run("job", source, "trips.copy", max_failures=None).outcomes()
     assert json.loads(kept.results[0]) == rows[0] | {"times": ["2024-01-02T03:04:05.123456Z"]}
     for outcome, column in zip(failed, ["times", "took"], strict=True):
         assert f"column '{column}' has nanoseconds" in str(outcome.error)
@@ -386,8 +388,8 @@ def test_parquet_keeps_unusual_types_across_a_retry(sim: Simulation, tmp_path: P
     server, client = Events(), sim.client()
     sim.serve(lambda: server, name="events")
     for server.is_open in (False, True):
-        client.run("job", Files(source), "events.untyped", into=Files(tmp_path / "out.parquet"))
+        client.run("job", Files(source), "events.untyped", into=Files(tmp_path / "out.parquet"), max_failures=None)
         client.named_jobs.retry("job")
     assert pyarrow.parquet.read_table(tmp_path / "out.parquet").sort_by("id").to_pylist() == table.to_pylist()
-    [failure] = client.run("typed", Files(source), "events.typed").failures()
+    [failure] = client.run("typed", Files(source), "events.typed", max_failures=None).failures()
     assert "column 'at' has nanoseconds" in str(failure.error)

@@ -49,7 +49,14 @@ class Lake:
         if not source.exists():
             source.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
         self.store.requests.clear()
-        self.client.run(name, Files(source), "rows.copy", into=Files(f"{ROOT}/out/{file}", **options), direct=direct)
+        self.client.run(
+            name,
+            Files(source),
+            "rows.copy",
+            into=Files(f"{ROOT}/out/{file}", **options),
+            direct=direct,
+            max_failures=None,
+        )
 
     def numbers(self) -> list:
         """Return the column `n` of the visible files."""

@@ -31,7 +31,7 @@ class Folder:
 
     def run(self, **options):
         source, sink = Files(self.sim.folder / "in/*.csv", **options), Files(self.sim.folder / "out/{id}.jsonl")
-        return self.client.run("job", source, "shop.bill", into=sink, direct=self.direct)
+        return self.client.run("job", source, "shop.bill", into=sink, direct=self.direct, max_failures=None)
 
     @property
     def ids(self):

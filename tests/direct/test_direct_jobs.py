@@ -49,7 +49,9 @@ def job(sim):
 
     def run(route="shop.bill", source=None, direct=True, **options):
         options.setdefault("into", Files(sim.folder / "out/{id}.jsonl"))
-        return client.run("job", source or Files(sim.folder / "in.csv"), route, direct=direct, **options)
+        return client.run(
+            "job", source or Files(sim.folder / "in.csv"), route, direct=direct, max_failures=None, **options
+        )
 
     write_orders(sim.folder / "in.csv", 20)
     run.client = client = sim.client()
@@ -278,7 +280,13 @@ def test_failure_names_its_line_and_successful_outcomes_are_not_kept(sim, job):
     with pytest.raises(BadRequest, match="keeps no successful outcomes"):
         next(run.outcomes())
     with pytest.raises(JobChanged):
-        job.client.run("job", Files(sim.folder / "in.csv"), "shop.bill", into=Files(sim.folder / "out/{id}.jsonl"))
+        job.client.run(
+            "job",
+            Files(sim.folder / "in.csv"),
+            "shop.bill",
+            into=Files(sim.folder / "out/{id}.jsonl"),
+            max_failures=None,
+        )
 
 
 def test_file_that_changes_during_the_job_stops_it(sim, job):
@@ -332,7 +340,7 @@ class Guarded(palm.RegisteredServer):
 
 def test_rows_get_middleware_timeouts_and_child_processes(sim, job):
     sim.serve(Guarded, name="guarded", allow_files=[sim.folder])
-    ordinary = job.client.run("ordinary", Files(sim.folder / "in.csv"), "guarded.apart")
+    ordinary = job.client.run("ordinary", Files(sim.folder / "in.csv"), "guarded.apart", max_failures=None)
     run = job("guarded.apart")
     assert run.ledger == ordinary.ledger and run.ledger.delivered == 17
     assert [type(one.error) for one in run.failures()] == [type(one.error) for one in ordinary.failures()]
@@ -348,7 +356,7 @@ def test_deadline_expires_the_same_rows_as_in_an_ordinary_job(sim, job):
     """The file holds more work than fits in one deadline, but only its last row is slow."""
     sim.serve(Sleeper, name="sleeper", allow_files=[sim.folder], service_s=0)
     source = write_orders(sim.folder / "in.csv", 150, lambda id: 2000 if id == 149 else 10)
-    ordinary = job.client.run("ordinary", source, "sleeper.nap", deadline=1, window=64)
+    ordinary = job.client.run("ordinary", source, "sleeper.nap", deadline=1, window=64, max_failures=None)
     sim.run(2)  # until its last row has returned
     run = job("sleeper.nap", deadline=1)
     assert run.ledger == ordinary.ledger and run.ledger.expired == 1

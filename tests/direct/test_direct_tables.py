@@ -70,7 +70,7 @@ class Inspected(palm.RegisteredServer):
 def run(sim: Simulation, folder: Path, function: str) -> Any:
     pq.write_table(pa.table({"id": range(100)}), folder / "in.parquet", row_group_size=32)
     source, sink = Files(folder / "in.parquet", chunk=10), Files(folder / "out/{id}.parquet")
-    return sim.client().run("job", source, f"tables.{function}", into=sink, direct=True)
+    return sim.client().run("job", source, f"tables.{function}", into=sink, direct=True, max_failures=None)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_finished_chunks_are_freed_without_the_garbage_collector(tmp_path: Path,
     with cluster() as made, palm.Client(made.endpoint, journal=tmp_path / "jobs.db") as client:
         made.serve("--allow-files", str(tmp_path), script=str(tmp_path / "server.py"))
         source, sink = Files(tmp_path / "in.parquet", chunk=2), Files(tmp_path / "out.parquet")
-        client.run("job", source, "counting.count", into=sink, direct=direct, window=2)
+        client.run("job", source, "counting.count", into=sink, direct=direct, window=2, max_failures=None)
     assert max(pq.read_table(tmp_path / "out.parquet")["calls"].to_pylist()) < 10
 
 

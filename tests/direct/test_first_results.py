@@ -16,6 +16,6 @@ def test_fraction_after_integers_is_rejected_only_if_it_comes_after_the_first_se
     (sim.folder / "in.jsonl").write_text('{"n": 2}\n' * 20 + '{"n": 3}\n')
     source, into = palm.Files(sim.folder / "in.jsonl"), palm.Files(sim.folder / "out/{id}.parquet")
 
-    run = sim.client().run("job", source, "halves.halve", into=into, direct=True)
+    run = sim.client().run("job", source, "halves.halve", into=into, direct=True, max_failures=None)
 
     assert run.ledger.failed == rejected

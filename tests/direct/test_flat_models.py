@@ -112,7 +112,7 @@ def server_for(model, results):
 def run_job(sim, name, route, suffix):
     """Return a job's rows with their types, and its failures."""
     into = Files(sim.folder / name / f"{{id}}.{suffix}")
-    run = sim.client().run(name, Files(sim.folder / "in.csv"), route, into=into, direct=True)
+    run = sim.client().run(name, Files(sim.folder / "in.csv"), route, into=into, direct=True, max_failures=None)
     contents = []
     for path in sorted((sim.folder / name).rglob(f"*.{suffix}")):
         if suffix == "parquet":

@@ -51,7 +51,9 @@ def test_flat_rows_keep_their_ids_failures_and_simulated_time(sim):
     sim.serve(Shop, name="shop", allow_files=[sim.folder], service_s=0.5)
     source = write_orders(sim.folder / "in.csv", 6)
 
-    run = sim.client().run("job", source, "shop.bill", into=Files(sim.folder / "out/{id}.jsonl"), direct=True)
+    run = sim.client().run(
+        "job", source, "shop.bill", into=Files(sim.folder / "out/{id}.jsonl"), direct=True, max_failures=None
+    )
 
     assert rows_in(sim.folder / "out") == [{"id": id, "customer": str(id + 2)} for id in (0, 1, 2, 4, 5)]
     [failure] = run.failures()
@@ -104,7 +106,7 @@ def run_packing(sim, server, *files):
     for number, rows in enumerate(files):
         (sim.folder / f"{number}.csv").write_text(f"count,price,size\n{rows}")
     into = Files(sim.folder / "out/{id}.parquet")
-    return sim.client().run("job", Files(sim.folder / "*.csv"), "shop.pack", into=into, direct=True)
+    return sim.client().run("job", Files(sim.folder / "*.csv"), "shop.pack", into=into, direct=True, max_failures=None)
 
 
 def test_yielded_results_skip_json_once_the_schema_is_settled(sim, monkeypatch):
@@ -170,7 +172,9 @@ def run_pricing(sim, rows, slow_messages=0, **options):
     caller = sim.client()
     caller.submit(caller.job([b""] * slow_messages, "shop.slow"))
     into = Files(sim.folder / "out/{id}.parquet")
-    sim.client().run("job", Files(sim.folder / "in.csv"), "shop.discount", into=into, direct=True, **options)
+    sim.client().run(
+        "job", Files(sim.folder / "in.csv"), "shop.discount", into=into, direct=True, max_failures=None, **options
+    )
     return pyarrow.parquet.read_table(sim.folder / "out")["amount"].to_pylist()
 
 
@@ -212,7 +216,7 @@ def test_large_results_make_short_blocks(sim, bypassed, monkeypatch, function):
 def test_unreadable_rows_do_not_keep_blocks_short(sim, bypassed):
     sim.serve(Pricing, name="shop", allow_files=[sim.folder], service_s=0)
     (sim.folder / "in.csv").write_text("id\n1\n" + "many\n" * 300)
-    run = sim.client().run("job", Files(sim.folder / "in.csv"), "shop.discount", direct=True)
+    run = sim.client().run("job", Files(sim.folder / "in.csv"), "shop.discount", direct=True, max_failures=None)
     assert run.ledger.failed == 300
     assert sum(bypassed) == 301 and len(bypassed) < 10
 

@@ -61,7 +61,7 @@ def interrupt(sim, route, after_s, *, again_after_s=None):
     """Run the job for a while, cancel it, and return how long that took."""
 
     async def main():
-        running = asyncio.ensure_future(client.run("job", *arguments(sim, route), **options(sim)))
+        running = asyncio.ensure_future(client.run("job", *arguments(sim, route), max_failures=None, **options(sim)))
         await asyncio.sleep(after_s)
         running.cancel()
         began = sim.now
@@ -86,7 +86,7 @@ def options(sim):
 
 
 def finish(sim, route):
-    sim.client().run("job", *arguments(sim, route), **options(sim))
+    sim.client().run("job", *arguments(sim, route), max_failures=None, **options(sim))
     assert sorted(row["id"] for row in rows_in(sim.folder / "out")) == list(range(ROWS))
 
 

@@ -46,7 +46,7 @@ def check_job(sim, folder, function, fates, row_bytes):
     sim.serve(Model, name="model", allow_files=[folder])
     source = palm.Files(folder / "in.parquet", chunk=1 if function == "table" else None)
     run = sim.client().run(
-        "job", source, f"model.{function}", into=palm.Files(folder / "out/{id}.parquet"), direct=True
+        "job", source, f"model.{function}", into=palm.Files(folder / "out/{id}.parquet"), direct=True, max_failures=None
     )
 
     written = []

@@ -66,14 +66,18 @@ def test_large_tables_pass_any_route_to_the_sink(functions: list[str], sink: str
         folder = Path(name)
         sim.serve(Growing, name="growing", allow_files=[folder])
         route = [f"growing.{function}" for function in functions]
-        run = sim.client().run("job", source_in(folder, rows), route, into=palm.Files(folder / sink), direct=True)
+        run = sim.client().run(
+            "job", source_in(folder, rows), route, into=palm.Files(folder / sink), direct=True, max_failures=None
+        )
         assert list(run.failures()) == []
         assert read_output(folder / "out") == grown(pa.table({"id": range(rows)}))
 
 
 def test_other_results_keep_the_limit(sim: Simulation, tmp_path: Path) -> None:
     sim.serve(Growing, name="growing", allow_files=[tmp_path])
-    [failure] = sim.client().run("job", source_in(tmp_path, 1), "growing.text", direct=True).failures()
+    [failure] = (
+        sim.client().run("job", source_in(tmp_path, 1), "growing.text", direct=True, max_failures=None).failures()
+    )
     assert f"over the limit of {LIMIT_BYTES}" in str(failure.error)
 
 
@@ -81,8 +85,8 @@ def test_a_retry_says_that_the_limit_applies(sim: Simulation, tmp_path: Path, mo
     sim.serve(Growing, name="growing", allow_files=[tmp_path])
     client, source = sim.client(), source_in(tmp_path, 1)
     monkeypatch.setattr(Growing, "is_broken", True)
-    client.run("job", source, "growing.plain", direct=True)
+    client.run("job", source, "growing.plain", direct=True, max_failures=None)
     monkeypatch.setattr(Growing, "is_broken", False)
     client.named_jobs.retry("job")
-    [failure] = client.run("job", source, "growing.plain", direct=True).failures()
+    [failure] = client.run("job", source, "growing.plain", direct=True, max_failures=None).failures()
     assert "a retry is an ordinary message" in str(failure.error)

@@ -107,7 +107,7 @@ class Case:
         for _ in range(1 if "s.join" in self.route or "finished" in self.route else 2):
             raised = None
             try:
-                client.run(name, source, self.route, into=sinks, headers=headers, direct=direct)
+                client.run(name, source, self.route, into=sinks, headers=headers, direct=direct, max_failures=None)
             except HandlerFailed as error:  # a key has failed
                 raised = without_ids(str(error))
             failures = Counter(

@@ -121,7 +121,14 @@ def test_a_map_reduce_replaces_the_partitions_of_its_results(sim: Simulation) ->
 
     def run(name: str, customers: list[str]) -> None:
         sink = Files(sim.folder / "out/{id}.parquet", partition_by="customer", replace=True)
-        client.run(name, write_orders(sim.folder / f"{name}.csv", customers), "totals.finished", into=sink, direct=True)
+        client.run(
+            name,
+            write_orders(sim.folder / f"{name}.csv", customers),
+            "totals.finished",
+            into=sink,
+            direct=True,
+            max_failures=None,
+        )
 
     run("first", ["a", "b", "a"])
     run("second", ["c", "b"])

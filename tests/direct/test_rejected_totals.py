@@ -40,12 +40,12 @@ def test_each_rejected_total_gets_a_warning_with_its_id(sim, tmp_path, monkeypat
     client = sim.client()
     sinks = [Files(tmp_path / "out.csv"), Files(tmp_path / into)]
 
-    run = client.run("job", Files(tmp_path / "in.csv"), "shops.first", into=sinks, direct=direct)
+    run = client.run("job", Files(tmp_path / "in.csv"), "shops.first", into=sinks, direct=direct, max_failures=None)
 
     assert sorted(pq.read_table(tmp_path / into.partition("/")[0])["shop"].to_pylist()) == ["a", "c"]
     expected = [f"{total.error}; to write {total.id} later, use `palm jobs retry`" for total in run.failures()]
     assert len(expected) == 2 and sorted(warnings) == sorted(expected)
 
     assert client.named_jobs.retry("job") == 2  # as the warning advises
-    client.run("job", Files(tmp_path / "in.csv"), "shops.first", into=sinks, direct=direct)
+    client.run("job", Files(tmp_path / "in.csv"), "shops.first", into=sinks, direct=direct, max_failures=None)
     assert sorted(warnings) == sorted(2 * expected)

@@ -39,7 +39,9 @@ def job(sim, store):
 
     def run(source=None, file="{id}.parquet", **options):
         sink = Files(f"{ROOT}/out/{file}", **options)
-        return client.run("job", source or Files(f"{ROOT}/in/*"), "rows.copy", into=sink, direct=True)
+        return client.run(
+            "job", source or Files(f"{ROOT}/in/*"), "rows.copy", into=sink, direct=True, max_failures=None
+        )
 
     return run
 

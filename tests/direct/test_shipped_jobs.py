@@ -35,7 +35,9 @@ class Copier(palm.RegisteredServer):
 
 def bill(sim, client=None, *, source="in.csv", route="shop.bill", direct="shipped"):
     files = Files(source if "://" in source else sim.folder / source)
-    return (client or sim.client()).run("job", files, route, into=Files(sim.folder / "out/{id}.jsonl"), direct=direct)
+    return (client or sim.client()).run(
+        "job", files, route, into=Files(sim.folder / "out/{id}.jsonl"), direct=direct, max_failures=None
+    )
 
 
 def billed_ids(sim):
@@ -49,7 +51,7 @@ def copy_files(sim, sizes, client=None):
     for name, content in contents.items():
         (sim.folder / "in" / name).write_bytes(content)
     source, sink = Files(sim.folder / "in", format="whole"), Files(sim.folder / "out/{id}", format="whole")
-    (client or sim.client()).run("job", source, "copier.copy", into=sink, direct="shipped")
+    (client or sim.client()).run("job", source, "copier.copy", into=sink, direct="shipped", max_failures=None)
     assert {file.name: file.read_bytes() for file in (sim.folder / "out").iterdir()} == contents
 
 

@@ -88,7 +88,7 @@ INPUTS = {
 
 def run_job(sim, name="job"):
     source, sink = Files(f"{ROOT}/in/*", **CLIENT), Files(f"{ROOT}/{name}/{{id}}.jsonl", **CLIENT)
-    return sim.client().run(name, source, "weather.number", into=sink, direct=True)
+    return sim.client().run(name, source, "weather.number", into=sink, direct=True, max_failures=None)
 
 
 @pytest.mark.parametrize("kind", INPUTS)
@@ -121,7 +121,7 @@ def test_one_worker_surveys_a_file_for_all(sim, monkeypatch, late_row):
     sim.run(2)
 
     sink = Files(sim.folder / "out/{id}.jsonl")
-    sim.client().run("job", Files(sim.folder / "in.csv"), "weather.degrees", into=sink, direct=True)
+    sim.client().run("job", Files(sim.folder / "in.csv"), "weather.degrees", into=sink, direct=True, max_failures=None)
 
     assert sorted(rows_in(sim.folder / "out")) == [0.5] + [7] * late_row + [1250] * (ROWS - 1 - late_row)
     assert len(passes) == 1 and sim.count("handling") == ROWS
@@ -135,7 +135,7 @@ def test_survey_does_not_hold_a_huge_line_in_memory(sim, monkeypatch):
     client = sim.client()
     tracemalloc.start()
     try:
-        run = client.run("job", Files(sim.folder / "in.csv"), "weather.number", direct=True)
+        run = client.run("job", Files(sim.folder / "in.csv"), "weather.number", direct=True, max_failures=None)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -80,5 +80,5 @@ def test_a_query_for_a_table_function_points_to_the_guide(sim: Simulation, tmp_p
         database.execute("CREATE TABLE sales AS SELECT 1 AS id")
     sim.serve(Tables, name="tables")
     sales = palm.Query("SELECT id FROM sales", url=f"sqlite:///{tmp_path}/shop.db")
-    [failure] = sim.client().run("job", sales, f"tables.{function}").failures()
+    [failure] = sim.client().run("job", sales, f"tables.{function}", max_failures=None).failures()
     assert "docs/tables.md" in str(failure.error)

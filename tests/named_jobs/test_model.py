@@ -149,7 +149,7 @@ class Example:
 
     async def run(self, client) -> None:
         with suppress(JobTakenOver):
-            await client.run("job", self.source(), self.job.route, into=self.sinks())
+            await client.run("job", self.source(), self.job.route, into=self.sinks(), max_failures=None)
 
     def run_under_faults(self) -> None:
         async def inject(at_s: float, fault: str) -> None:

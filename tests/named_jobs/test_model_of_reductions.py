@@ -38,7 +38,9 @@ class Reduction:
         self.failing, self.rejects = set[int](), False
         self.results: dict[str, list[int]] = {}
         route = ["check.wrap", "join.join"]
-        self.supervisor = Supervisor(sim, "job", lambda client: client.run("job", range(count), route, into=self))
+        self.supervisor = Supervisor(
+            sim, "job", lambda client: client.run("job", range(count), route, into=self, max_failures=None)
+        )
         RUNNING[:] = [self]
 
     def write(self, output: palm.Output) -> None:

@@ -143,7 +143,7 @@ def squares(count: int) -> list[int]:
 
 def test_run_records_each_message_with_its_payload_results_error_and_id(sim: Simulation) -> None:
     BROKEN.add(1)
-    run = sim.client().run("job", range(3), Work.square)
+    run = sim.client().run("job", range(3), Work.square, max_failures=None)
     assert tuple(run.ledger) == (3, 2, 1, 0, 0, 0)
     assert [(outcome.sequence, outcome.payload, outcome.results) for outcome in run.outcomes()] == [
         (0, 0, [0]),
@@ -159,7 +159,9 @@ def test_run_records_each_message_with_its_payload_results_error_and_id(sim: Sim
 
 
 def test_payloads_keep_their_kind_and_one_that_cannot_be_sent_fails_alone(sim: Simulation) -> None:
-    run = sim.client().run("job", [b"1", "1", 1, Point(1), None, Unreadable("line 6", b"?")], "work.echo")
+    run = sim.client().run(
+        "job", [b"1", "1", 1, Point(1), None, Unreadable("line 6", b"?")], "work.echo", max_failures=None
+    )
     assert [outcome.payload for outcome in run.outcomes()] == [b"1", "1", 1, {"x": 1}, b"", b"?"]
     assert [type(outcome.error) for outcome in run.failures()] == [UnreadableRecord] * 2
     assert tuple(run.ledger) == (6, 4, 2, 0, 0, 0) and sim.client().named_jobs.retry("job") == 0
@@ -241,11 +243,11 @@ def test_read_ahead_is_bounded_while_the_servers_are_slow(sim: Simulation, monke
 def test_async_run_resumes_after_a_kill_and_after_cancellation(sim: Simulation) -> None:
     async def main():
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(client.run("job", range(90), Work.square, window=2), 0.2)
+            await asyncio.wait_for(client.run("job", range(90), Work.square, window=2, max_failures=None), 0.2)
         stopped = client.named_jobs.info("job")
         assert (stopped.state, stopped.error) == ("stopped", "interrupted") and stopped.ledger.delivered > 0
         sim.when("handling", lambda _: sim.crash(client), nth=5)
-        run = await client.run("job", range(90), Work.square)
+        run = await client.run("job", range(90), Work.square, max_failures=None)
         return [outcome.results[0] async for outcome in run.outcomes()]
 
     client = sim.async_client()
@@ -380,11 +382,11 @@ def test_jobs_are_listed_and_a_missing_one_is_named(sim: Simulation) -> None:
 def test_retry_sends_only_the_failures_again_with_the_same_ids(sim: Simulation) -> None:
     BROKEN.update([2, 5])
     client, sink = sim.client(), Collect()
-    client.run("job", range(8), "work.square", into=[Rows(), sink])
+    client.run("job", range(8), "work.square", into=[Rows(), sink], max_failures=None)
     BROKEN.remove(2)
     assert client.named_jobs.retry("job") == 2
     assert tuple(client.named_jobs.info("job").ledger) == (8, 6, 0, 0, 0, 2)
-    run = client.run("job", range(8), "work.square", returns=int, into=[Rows(), sink])
+    run = client.run("job", range(8), "work.square", returns=int, into=[Rows(), sink], max_failures=None)
     assert results(run) == rows(sim) == sink.results == [0, 1, 4, 9, 16, 36, 49]
     assert tuple(run.ledger) == (8, 7, 1, 0, 0, 0) and (len(RAN), len(set(RAN))) == (10, 8)
 
@@ -395,7 +397,7 @@ def test_running_job_picks_up_a_retry(sim: Simulation, is_stream: bool) -> None:
     client, source = sim.client(), Pairs([1, 2] if is_stream else [1, *[2] * 300, None])
     sim.at(0.5, lambda: (BROKEN.clear(), client.named_jobs.retry("job")))
     sim.at(20, lambda: source.records.extend([client.named_jobs.info("job").ledger.delivered, None]))
-    run = client.run("job", source, "work.square", returns=int)
+    run = client.run("job", source, "work.square", returns=int, max_failures=None)
     assert results(run)[:3] == [1, 4, 4] and run.ledger.delivered == run.ledger.sent
 
 
@@ -446,11 +448,13 @@ def test_position_of_a_batch_is_any_json_value(sim: Simulation) -> None:
 def test_exception_of_a_source_is_raised_after_the_earlier_records_and_the_job_can_continue(sim: Simulation) -> None:
     client, source = sim.client(), Pairs([1, 2, OSError("no disk"), None])
     with pytest.raises(OSError, match="no disk"):
-        client.run("job", source, "work.square")
+        client.run("job", source, "work.square", max_failures=None)
     stopped = client.named_jobs.info("job")
     assert (stopped.state, stopped.error, stopped.ledger.delivered) == ("stopped", "OSError: no disk", 2)
     source.records[2] = 3
-    assert results(client.run("job", source, "work.square", returns=int)) == [1, 4, 9] and len(RAN) == 3
+    assert (
+        results(client.run("job", source, "work.square", returns=int, max_failures=None)) == [1, 4, 9] and len(RAN) == 3
+    )
 
 
 def test_old_outcomes_are_deleted_but_failures_and_counts_stay(sim: Simulation) -> None:
@@ -458,7 +462,7 @@ def test_old_outcomes_are_deleted_but_failures_and_counts_stay(sim: Simulation) 
     source = Pairs([1])
     for seconds, records in ((1, [2]), (30, [3]), (33, [None])):
         sim.at(seconds, lambda records=records: source.records.extend(records))
-    run = sim.client().run("job", source, "work.square", keep=10)
+    run = sim.client().run("job", source, "work.square", keep=10, max_failures=None)
     assert [outcome.payload for outcome in run.outcomes()] == [2, 3] and tuple(run.ledger) == (3, 2, 1, 0, 0, 0)
 
 
@@ -489,7 +493,7 @@ def test_table_as_a_source_is_refused_with_a_pointer_to_query(sim: Simulation) -
 def test_result_that_a_table_rejects_fails_alone_and_reaches_no_sink(sim: Simulation) -> None:
     sim.journal_down(0.3)  # so that many results share a commit
     sim.when("handling", lambda _: sim.journal_down(1))
-    run = sim.client().run("job", range(12), "work.square", into=[Rows(), sink := Collect()])
+    run = sim.client().run("job", range(12), "work.square", into=[Rows(), sink := Collect()], max_failures=None)
     [failure] = run.failures()
     assert failure.payload == 9 and isinstance(failure.error, ResultRejected) and "Rows rejected" in str(failure.error)
     assert rows(sim) == sink.results == [n for n in squares(12) if n != 81]
@@ -498,11 +502,11 @@ def test_result_that_a_table_rejects_fails_alone_and_reaches_no_sink(sim: Simula
 def test_result_that_an_outside_sink_rejects_can_be_retried_without_repeating_the_tables_row(sim: Simulation) -> None:
     client, sink = sim.client(), Collect()
     sink.rejected.add(b"4")
-    run = client.run("job", range(5), "work.square", into=[Rows(), sink])
+    run = client.run("job", range(5), "work.square", into=[Rows(), sink], max_failures=None)
     assert tuple(run.ledger) == (5, 4, 1, 0, 0, 0) and [one.payload for one in run.failures()] == [2]
     sink.rejected.clear()
     client.named_jobs.retry("job")
-    run = client.run("job", range(5), "work.square", returns=int, into=[Rows(), sink])
+    run = client.run("job", range(5), "work.square", returns=int, into=[Rows(), sink], max_failures=None)
     assert results(run) == rows(sim) == sink.results == squares(5) and run.ledger.failed == 0
 
 

@@ -14,10 +14,10 @@ def test_each_key_is_written_once_wherever_the_client_is_killed(sim: Simulation)
     BROKEN.clear()
     BROKEN.update({"b", "b c"})
     with pytest.raises(HandlerFailed):
-        client.run("job", lines, "words.rows", into=Files(path))
+        client.run("job", lines, "words.rows", into=Files(path), max_failures=None)
     assert path.read_text().split() == ["word,n", "a,2"]
     BROKEN.clear()
     client.named_jobs.retry("job")
-    run = client.run("job", lines, "words.rows", into=Files(path))
+    run = client.run("job", lines, "words.rows", into=Files(path), max_failures=None)
     assert path.read_text().split() == ["word,n", "a,2", "b,1", "b,1", "c,1"]
     assert tuple(run.ledger) == (3, 3, 0, 0, 0, 0)

@@ -95,11 +95,11 @@ def test_run_raises_for_a_failed_key_until_it_is_repaired_and_keeps_each_other_k
     BROKEN.add(2)
     for _ in range(2):
         with pytest.raises(HandlerFailed, match="key b'b'"):
-            client.run("job", ["a b", "b c"], "words.add", into=Files(path))
+            client.run("job", ["a b", "b c"], "words.add", into=Files(path), max_failures=None)
         assert path.read_text().split() == ['["a",1]', '["c",1]']
         assert client.named_jobs.info("job").failed_results == len(list(client.named_jobs.failures("job"))) == 1
     BROKEN.clear()
-    run = client.run("job", ["a b", "b c"], "words.add", into=Files(path))
+    run = client.run("job", ["a b", "b c"], "words.add", into=Files(path), max_failures=None)
     assert path.read_text().split() == ['["a",1]', '["c",1]', '["b",2]']
     assert (run.ledger.delivered, list(run.failures())) == (2, [])
 
@@ -126,10 +126,10 @@ def test_nothing_is_kept_if_the_failure_affects_the_other_results(sim: Simulatio
     client = sim.client()
     BROKEN.update(broken)
     with pytest.raises(HandlerFailed):
-        client.run("job", ["a", "a", "b c"], route)
+        client.run("job", ["a", "a", "b c"], route, max_failures=None)
     assert results(client) == [] and len(list(client.named_jobs.failures("job"))) == 1
     BROKEN.clear()
-    client.run("job", ["a", "a", "b c"], route)
+    client.run("job", ["a", "a", "b c"], route, max_failures=None)
     assert results(client) == expected
 
 
@@ -138,15 +138,15 @@ def test_retry_does_not_replace_a_total_under_a_primary_key(sim: Simulation, has
     execute(sim, "CREATE TABLE counts (word TEXT PRIMARY KEY, n INTEGER)")
     client = sim.client()
     BROKEN.add("a")
-    client.run("job", ["a a", "a"], "words.add", into=table(sim))
+    client.run("job", ["a a", "a"], "words.add", into=table(sim), max_failures=None)
     if not has_stored_keys:  # as after a run of release 0.6.0
         with sim.journal.transaction() as tx:
             tx.execute("DELETE FROM palm_stream_states")
     BROKEN.clear()
     client.named_jobs.retry("job")
     with pytest.raises(BadRequest, match="delete the job"):
-        client.run("job", ["a a", "a"], "words.add", into=table(sim))
-    assert client.run("job", ["a a", "a"], "words.add", into=table(sim)).ledger.failed == 1
+        client.run("job", ["a a", "a"], "words.add", into=table(sim), max_failures=None)
+    assert client.run("job", ["a a", "a"], "words.add", into=table(sim), max_failures=None).ledger.failed == 1
     assert execute(sim, "SELECT * FROM counts") == [("a", 2)]
 
 
@@ -165,10 +165,10 @@ def test_retries_count_each_message_once_whichever_words_and_lines_fail_in_each_
     for broken in runs:
         BROKEN.update(broken)
         with suppress(HandlerFailed):
-            client.run("job", lines, "words.rows")
+            client.run("job", lines, "words.rows", max_failures=None)
         BROKEN.clear()
         client.named_jobs.retry("job")
-    assert client.run("job", lines, "words.rows").ledger.delivered == 3
+    assert client.run("job", lines, "words.rows", max_failures=None).ledger.delivered == 3
     words = [row["word"] for row in map(json.loads, results(client)) for _ in range(row["n"])]
     assert sorted(words) == list("aabbcc")
 
@@ -177,24 +177,24 @@ def test_retry_of_a_message_that_a_kept_group_includes_is_refused(sim: Simulatio
     client, lines = sim.client(), ["a b", "b c"]
     BROKEN.add(2)
     with pytest.raises(HandlerFailed):
-        client.run("job", lines, "groups.add")
+        client.run("job", lines, "groups.add", max_failures=None)
     BROKEN.symmetric_difference_update({2, "a b"})
-    client.run("job", lines, "groups.add")
+    client.run("job", lines, "groups.add", max_failures=None)
     before = results(client)
     BROKEN.clear()
     client.named_jobs.retry("job")
     with pytest.raises(BadRequest, match="already include.*delete the job"):
-        client.run("job", lines, "groups.add")
+        client.run("job", lines, "groups.add", max_failures=None)
     assert results(client) == before and client.named_jobs.info("job").ledger.failed == 1
 
 
 def test_retry_of_every_message_fills_a_keyed_table(sim: Simulation) -> None:
     client = sim.client()
     BROKEN.add("a a")
-    client.run("job", ["a a"], "words.rows", into=table(sim, key="word"))
+    client.run("job", ["a a"], "words.rows", into=table(sim, key="word"), max_failures=None)
     BROKEN.clear()
     client.named_jobs.retry("job")
-    client.run("job", ["a a"], "words.rows", into=table(sim, key="word"))
+    client.run("job", ["a a"], "words.rows", into=table(sim, key="word"), max_failures=None)
     assert execute(sim, "SELECT * FROM counts") == [("a", 2)]
 
 
@@ -207,7 +207,9 @@ def test_items_of_a_tuple_reach_a_table_with_their_types(sim: Simulation) -> Non
 @pytest.mark.parametrize("function", ["price", "items"])
 def test_text_from_a_later_stage_does_not_inherit_the_bytes_of_a_tuple(sim: Simulation, function: str) -> None:
     execute(sim, "CREATE TABLE counts (word UNIQUE, note, extra)")
-    sim.client().run("job", ["word"], [f"prices.{function}", "prices.as_text"], into=table(sim, key="word"))
+    sim.client().run(
+        "job", ["word"], [f"prices.{function}", "prices.as_text"], into=table(sim, key="word"), max_failures=None
+    )
     assert execute(sim, "SELECT * FROM counts") == [("word", "more", None)]
 
 

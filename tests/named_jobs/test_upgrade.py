@@ -48,11 +48,11 @@ def test_replay_adds_late_events_of_the_oldest_format_only_to_the_windows_that_t
     events = [[12], [7], [-20], [8], [9], [6]]
     with simulate(Lists, name="lists") as sim:
         client = sim.client()
-        late = [str(outcome.error) for outcome in client.run(NAME, events, ROUTE).failures()]
+        late = [str(outcome.error) for outcome in client.run(NAME, events, ROUTE, max_failures=None).failures()]
         store_in_oldest_format(sim)
         assert [str(outcome.error) for outcome in client.named_jobs.failures(NAME)] == late
         assert client.named_jobs.retry(NAME, late=True) == 5
-        client.run(NAME, events, ROUTE)
+        client.run(NAME, events, ROUTE, max_failures=None)
         first = [(5, [12, 7, 8, 9, 6]), (10, [12])]
         assert windows_in(client.named_jobs) == [*first, (-25, [-20]), (-20, [-20]), (0, [7, 8, 9, 6])]
 
@@ -62,11 +62,11 @@ def test_restart_does_not_read_all_late_events(monkeypatch):
     events, loaded = [[12], *[[7]] * 500], []
     with simulate(Lists, name="lists") as sim:
         client = sim.client()
-        assert client.run(NAME, events, ROUTE).stream.late == 500
+        assert client.run(NAME, events, ROUTE, max_failures=None).stream.late == 500
         with sim.journal.transaction() as tx:
             tx.execute("UPDATE palm_jobs SET state = 'stopped'")
         monkeypatch.setattr(records, "unpack", lambda packed: loaded.append(packed) or unpack(packed))
-        client.run(NAME, events, ROUTE)
+        client.run(NAME, events, ROUTE, max_failures=None)
     assert len(loaded) < 100
 
 
@@ -122,7 +122,7 @@ def test_stream_of_an_old_release_continues_after_the_upgrade(first, last, kind,
 
         # This run claims the job, and then finds no server.
         with cluster() as made, palm.Client(made.endpoint, journal=url, timeout=2) as client, pytest.raises(PalmError):
-            client.run(NAME, EVENTS, ROUTE)
+            client.run(NAME, EVENTS, ROUTE, max_failures=None)
 
         run_on_processes(last, url, run_folder, tmp_path)
         assert windows_in(jobs) == [*FIRST_WINDOWS, REPLAYED_WINDOW] and not list(jobs.failures(NAME))

@@ -678,9 +678,9 @@ def test_state_is_refused_if_its_validator_would_change_it_for_every_event():
             return state, Price(cents=len(state.city))
 
     with simulate(Keeper, name="keeper") as sim:
-        [outcome] = sim.client().run("prices", [2], "keeper.price").outcomes()
+        [outcome] = sim.client().run("prices", [2], "keeper.price", max_failures=None).outcomes()
         assert "$.cents has been through its validator" in str(outcome.error)
-        outcomes = sim.client().run("visits", [0, 0], "keeper.visit", returns=dict).outcomes()
+        outcomes = sim.client().run("visits", [0, 0], "keeper.visit", returns=dict, max_failures=None).outcomes()
         assert [list(outcome.results) for outcome in outcomes] == [[{"cents": 100}], [{"cents": 200}]]
 
 

@@ -224,7 +224,7 @@ def test_only_faults_fail_a_span(traces, client):  # noqa: F811  # the fixture
 def test_failed_row_keeps_the_answer(client, tmp_path, direct):
     (tmp_path / "in.jsonl").write_text("1\n2\n")
     source, sink = palm.Files(tmp_path / "in.jsonl"), palm.Files(tmp_path / "out/{id}.jsonl")
-    run = client.run("loans", source, "library.plain", into=sink, direct=direct)
+    run = client.run("loans", source, "library.plain", into=sink, direct=direct, max_failures=None)
     first, second = run.failures()
     assert_is_the_answer(first.error)
     assert_is_the_answer(second.error)
@@ -259,7 +259,7 @@ def test_failed_event_of_a_stream_keeps_the_answer():
             raise missing()
 
     with simulate(Loans, name="loans") as sim:
-        [failure] = sim.client().run("loans", [1], "loans.update").failures()
+        [failure] = sim.client().run("loans", [1], "loans.update", max_failures=None).failures()
     assert_is_the_answer(failure.error)
 
 

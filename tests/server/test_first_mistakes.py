@@ -143,7 +143,7 @@ def test_serving_an_object_or_a_web_application_names_the_remedy(server, remedy,
 @pytest.mark.parametrize("suffix", IMAGES)
 def test_image_that_is_read_as_lines_names_the_format(suffix, client, tmp_path, caplog) -> None:
     (tmp_path / f"a.{suffix}").write_bytes(IMAGES[suffix])
-    run = client.run("job", Files(tmp_path, format="lines"), "first_steps.echo")
+    run = client.run("job", Files(tmp_path, format="lines"), "first_steps.echo", max_failures=None)
     said = [*warnings_in(caplog), *(str(outcome.error) for outcome in run.failures())]
     assert any("--format whole" in text for text in said) and not any("cp1252" in text for text in said)
 

@@ -101,7 +101,7 @@ def test_each_key_has_all_its_rows_once_or_none(kind, seed):
 
         def run_job():
             source, sink = Files(sim.folder / "in.jsonl"), Files(out / "{id}.parquet")
-            return client.run("job", source, route, into=sink, direct=kind == "direct")
+            return client.run("job", source, route, into=sink, direct=kind == "direct", max_failures=None)
 
         for target in "sales[0]", "client":
             sim.at(sim.now + rng.uniform(0, 0.8), lambda target=target: crash(target))

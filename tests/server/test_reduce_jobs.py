@@ -362,7 +362,10 @@ def test_reduced_result_that_does_not_fit_returns_blames_no_message(reading, aft
         elif reading == "outcomes":
             errors = [outcome.error for outcome in sim.client().map(payloads, route, returns=int).outcomes()]
         else:
-            errors = [outcome.error for outcome in sim.client().run("job", payloads, route, returns=int).outcomes()]
+            errors = [
+                outcome.error
+                for outcome in sim.client().run("job", payloads, route, returns=int, max_failures=None).outcomes()
+            ]
     errors = [error for error in errors if isinstance(error, MessageFailed)]
     assert {error.sequence for error in errors} == {None}
     assert all(str(error).startswith(f"a result from {route[-1]} is not the int") for error in errors)

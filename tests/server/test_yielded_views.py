@@ -102,7 +102,9 @@ def test_generator_of_a_direct_job_can_resize_its_buffer(sim, monkeypatch, funct
     (sim.folder / "in.csv").write_text(f"count\n{COUNT}\n")
     into = Files(sim.folder / "out/{id}.jsonl")
 
-    run = sim.client().run("job", Files(sim.folder / "in.csv"), f"recorder.{function}", into=into, direct=True)
+    run = sim.client().run(
+        "job", Files(sim.folder / "in.csv"), f"recorder.{function}", into=into, direct=True, max_failures=None
+    )
 
     assert list(run.failures()) == []
     assert [row["values"] for row in rows_in(sim.folder / "out")] == [[], [0], [0, 1], [0, 1, 2]]

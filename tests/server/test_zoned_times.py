@@ -135,7 +135,9 @@ def test_a_job_by_local_hour_has_a_row_for_each_of_the_two_hours(tmp_path, direc
     with palm.testing.Simulation(seed=1) as sim:
         sim.serve(Hours, instances=3, allow_files=[tmp_path])
         into = palm.Files(tmp_path / "out.jsonl")
-        run = sim.client().run("hours", palm.Files(tmp_path / "in.csv"), "hours.add", into=into, direct=direct)
+        run = sim.client().run(
+            "hours", palm.Files(tmp_path / "in.csv"), "hours.add", into=into, direct=direct, max_failures=None
+        )
         assert list(run.failures()) == []
     rows = msgspec.json.Decoder(Hour).decode_lines((tmp_path / "out.jsonl").read_bytes())
     assert {row.start: row.visits for row in rows} == Counter(hour_of(at).isoformat() for at in times)

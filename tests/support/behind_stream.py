@@ -41,4 +41,4 @@ class Seconds:
 if __name__ == "__main__":
     journal, count, _, endpoint = sys.argv[1:]
     with palm.Client(endpoint, journal=journal, name="feeder") as client:
-        client.run(NAME, Seconds(int(count)), "sorter.keep")
+        client.run(NAME, Seconds(int(count)), "sorter.keep", max_failures=None)

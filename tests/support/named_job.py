@@ -54,6 +54,10 @@ if __name__ == "__main__":
     with Client(etcd, journal=url) as client:
         print("started", flush=True)
         try:
-            print(client.run("squares", Paced(int(count), Path(limit)), "numbers.square", into=Squares()).ledger)
+            print(
+                client.run(
+                    "squares", Paced(int(count), Path(limit)), "numbers.square", into=Squares(), max_failures=None
+                ).ledger
+            )
         except PalmError as error:
             sys.exit(f"{type(error).__name__}: {error}")

@@ -23,5 +23,5 @@ class Lists(palm.WindowedServer):
 if __name__ == "__main__":
     journal, _, endpoint = sys.argv[1:]
     with palm.Client(endpoint, journal=journal) as client:
-        client.run(NAME, EVENTS, ROUTE)
+        client.run(NAME, EVENTS, ROUTE, max_failures=None)
     print("finished", flush=True)

@@ -55,6 +55,6 @@ SERVERS = ["Keyed", "Timed", "Reduced", "Finished"]
 if __name__ == "__main__":
     journal, _, endpoint = sys.argv[1:]
     with palm.Client(endpoint, journal=journal) as client:
-        runs = [client.run(name, range(4), f"{name.lower()}.add", returns=int) for name in SERVERS]
+        runs = [client.run(name, range(4), f"{name.lower()}.add", returns=int, max_failures=None) for name in SERVERS]
         results = [[result for outcome in run.outcomes() for result in outcome.results] for run in runs]
     print("results:", json.dumps(results), flush=True)

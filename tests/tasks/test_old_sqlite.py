@@ -50,5 +50,8 @@ def test_tasks_and_named_jobs_run_without_the_clause(monkeypatch: pytest.MonkeyP
         assert client.enqueue(["steps.note", "steps.run"], 0, after=keyed).result() == b"0.0"
         assert isinstance(late.info().error, palm.DeadlineExpired) and late.info().attempts == 0
         client.every("@daily", "steps.note", 0, name="daily")
-        assert client.unschedule("daily") and client.run("job", [0, 0], "steps.note").ledger.delivered == 2
+        assert (
+            client.unschedule("daily")
+            and client.run("job", [0, 0], "steps.note", max_failures=None).ledger.delivered == 2
+        )
         assert not any("RETURNING" in sql for sql in statements)

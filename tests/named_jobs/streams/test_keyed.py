@@ -104,7 +104,9 @@ def test_fast_function_gets_few_requests_however_slow_the_round_trip(monkeypatch
     counts, run = [], PartitionedSender._run
     monkeypatch.setattr(PartitionedSender, "_run", lambda self, *call: counts.append(len(call[1])) or run(self, *call))
     with simulate(Seen, name="seen", service_s=0.01) as sim:
-        assert sim.client().run("words", [f"{n}" for n in range(600)], "seen.update").ledger.failed == 0
+        assert (
+            sim.client().run("words", [f"{n}" for n in range(600)], "seen.update", max_failures=None).ledger.failed == 0
+        )
     assert max(counts[-4:]) <= MIN_PARTITIONS < max(counts[:-4])
 
 
@@ -133,7 +135,7 @@ def test_failing_event_fails_alone_and_leaves_the_state_unchanged() -> None:
     BROKEN.update(["a0", "a50", "a51", "a99"])
     words = [f"a{n}" for n in range(100)]
     with simulate(Seen, name="seen", instances=2) as sim:
-        run = sim.client().run("words", [*words, "", b"\xff"], "seen.update")
+        run = sim.client().run("words", [*words, "", b"\xff"], "seen.update", max_failures=None)
         assert run.stream.state("a", returns=list[str]) == [word for word in words if word not in BROKEN]
         errors = {outcome.sequence: outcome.error for outcome in run.failures()}
     assert [(sequence, error.sequence) for sequence, error in errors.items()] == [
@@ -215,7 +217,7 @@ def test_each_event_runs_as_often_as_a_message_of_its_own_would(options: dict, i
         expected.append(ending)
     update = palm.function(**options)(awaiting if is_async else plain)
     with simulate(type("Counts", (KeyedServer,), {"key": key, "update": update}), name="counts", instances=2) as sim:
-        outcomes = sim.client().run("events", events, "counts.update", returns=int).outcomes()
+        outcomes = sim.client().run("events", events, "counts.update", returns=int, max_failures=None).outcomes()
         assert [outcome.error.kind if outcome.error else outcome.results for outcome in outcomes] == expected
     assert calls == expected_calls
     assert "process" in options or any(
@@ -263,7 +265,7 @@ def test_outputs_of_any_number_and_size_equal_the_serial_computation(seed: int, 
         states[12 // key], output = step(states.get(12 // key), event)
         expected.append([output] if count == 1 else output)
     with simulate(Sized, name="sized", instances=2) as sim:
-        run = sim.client().run("events", events, "sized.update", returns=str)
+        run = sim.client().run("events", events, "sized.update", returns=str, max_failures=None)
         assert [outcome.error.kind if outcome.error else outcome.results for outcome in run.outcomes()] == expected
         assert dict(run.stream.states(returns=str)) == {key: state for key, state in states.items() if state}
     assert calls == Counter([("key", event[0]) for event in events] + [("update", e[0]) for e in events if e[1]])
@@ -284,7 +286,7 @@ def test_failed_event_runs_once_although_its_batch_runs_out_of_time(seed: int) -
             return (count or 0) + 1, None
 
     with simulate(FailsSlowly, name="slow", seed=seed) as sim:
-        assert sim.client().run("words", words, "slow.update").ledger.failed == len(failing)
+        assert sim.client().run("words", words, "slow.update", max_failures=None).ledger.failed == len(failing)
     assert calls == Counter(words)
 
 
@@ -298,14 +300,14 @@ def test_event_that_misses_its_deadline_makes_no_other_run_again() -> None:
             return (total or 0) + number, None
 
     with simulate(Late, name="late") as sim:
-        run = sim.client().run("numbers", range(0, 12, 2), "late.update", deadline=1)
+        run = sim.client().run("numbers", range(0, 12, 2), "late.update", deadline=1, max_failures=None)
         assert [failure.sequence for failure in run.failures()] == [2]
     assert calls == Counter(range(0, 12, 2))
 
 
 def test_event_that_kills_its_instances_fails_alone() -> None:
     with simulate(Seen, name="seen", instances=7) as sim:
-        run = sim.client().run("words", ["d1", "die", "d2"], "seen.update")
+        run = sim.client().run("words", ["d1", "die", "d2"], "seen.update", max_failures=None)
         [failure] = run.failures()
         assert failure.sequence == 1 and isinstance(failure.error, DeadLettered)
         assert run.stream.state("d", returns=list[str]) == ["d1", "d2"]
@@ -318,13 +320,13 @@ def test_retry_resumes_each_event_at_the_stage_where_it_failed() -> None:
     with simulate(Seen, name="seen") as sim:
         sim.serve(Text, name="text")
         client = sim.client()
-        run = client.run("lines", lines, route, returns=str)
+        run = client.run("lines", lines, route, returns=str, max_failures=None)
         assert results(run) == [[], [], ["A1"], ["C1"]] and run.ledger.failed == 2
         failed = [(event.sequence, event.stage, event.payload) for event in run.stream.failed_events()]
         assert failed == [(0, "seen.update", b"b1"), (1, "text.upper", b"a1+a2")]
         BROKEN.clear()
         assert client.named_jobs.retry("lines") == 2
-        run = client.run("lines", lines, route, returns=str)
+        run = client.run("lines", lines, route, returns=str, max_failures=None)
         assert results(run) == [["B1"], ["A1+A2"], ["A1"], ["C1"]] and run.ledger.delivered == 2
         assert dict(run.stream.states(returns=list[str])) == {"a": ["a1", "a2"], "b": ["b1"], "c": ["c1"]}
         assert list(run.stream.failed_events()) == []
@@ -391,7 +393,7 @@ def test_retries_and_timeout_apply_to_each_event() -> None:
             return (total or 0) + number, None
 
     with simulate(Flaky, name="flaky") as sim:
-        run = sim.client().run("numbers", range(0, 12, 2), "flaky.update")
+        run = sim.client().run("numbers", range(0, 12, 2), "flaky.update", max_failures=None)
         assert [failure.sequence for failure in run.failures()] == [4]
         assert run.stream.state(("mod", 0), returns=int) == 22
 
@@ -430,7 +432,7 @@ def test_unusable_key_or_return_value_names_the_cause(key: object, returned: obj
             return returned
 
     with simulate(Odd, name="odd") as sim:
-        [failure] = sim.client().run("odd", [b"x"], "odd.update").failures()
+        [failure] = sim.client().run("odd", [b"x"], "odd.update", max_failures=None).failures()
     assert expected_text in str(failure.error)
 
 

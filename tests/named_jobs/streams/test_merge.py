@@ -68,7 +68,7 @@ def test_hint_of_each_field_types_its_source(tmp_path):
 
 def test_record_cannot_add_fields_to_its_payload():
     with simulate(Plain) as sim:
-        run = sim.client().run("job", Merge(a=[b'1,"b":2', b"\xff", b"[1]"]), "plain.same")
+        run = sim.client().run("job", Merge(a=[b'1,"b":2', b"\xff", b"[1]"]), "plain.same", max_failures=None)
         assert results(run) == [{"a": '1,"b":2'}, {"a": [1]}]
         assert [type(failure.error) for failure in run.failures()] == [UnreadableRecord]
 
@@ -221,7 +221,7 @@ def test_backlog_of_a_query_does_not_shorten_the_wait_for_a_generator(monkeypatc
 
     with simulate(Sorted) as sim:
         source = Merge(rows=SlowQuery("SELECT at FROM events", url=f"sqlite:///{tmp_path}/shop.db"), slow=slow())
-        run = sim.client().run("job", source, "sorted.add")
+        run = sim.client().run("job", source, "sorted.add", max_failures=None)
         assert run.stream.late == 0 and ["slow", 0] in results(run)
 
 

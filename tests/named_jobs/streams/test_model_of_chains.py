@@ -119,7 +119,9 @@ def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
             reach("a partition is filtered out")
         keep = rng.choice([1, 1000])
         route = ["plain.wanted", "short.add", "stamp.value", "long.add"]
-        supervisor = Supervisor(sim, "chain", lambda client: client.run("chain", topic, route, into=topic, keep=keep))
+        supervisor = Supervisor(
+            sim, "chain", lambda client: client.run("chain", topic, route, into=topic, keep=keep, max_failures=None)
+        )
         times = [at - rng.choice([0, 0, 0, 12]) for at in range(15, rng.randrange(60, 4 * LONG), 5)]
         times.append(max(times) + rng.choice([5, 25, 2 * LONG]))
         if times[-1] - max(times[:-1]) > 2 * SHORT:

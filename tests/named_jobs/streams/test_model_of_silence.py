@@ -152,7 +152,7 @@ def test_outage_of_a_source_makes_no_event_late(kind: str, seed: int) -> None:
         source, logs = generate_source(kind, rng, clock, patch)
         sim.serve(Plain)
         sim.serve(server, name="stage")
-        run = sim.client().run("job", source, ["plain.unwrap", "stage.add"], into=results)
+        run = sim.client().run("job", source, ["plain.unwrap", "stage.add"], into=results, max_failures=None)
         assert [event.payload for event in run.stream.failed_events()] == []
     assert results.seconds.keys() == {event["name"] for log in logs for event in log.events()}
     if "generator" not in kind and idle_s != 40:
@@ -198,7 +198,9 @@ def test_idle_stage_makes_no_result_of_an_earlier_stage_late(kind: str, seed: in
         choose_round_trip(sim, seed)
         for name, server in ("earlier", earlier), ("stamp", Stamp), ("later", later):
             sim.serve(server, name=name)
-        run = sim.client().run("job", events(), ["earlier.add", "stamp.value", "later.add"], into=results)
+        run = sim.client().run(
+            "job", events(), ["earlier.add", "stamp.value", "later.add"], into=results, max_failures=None
+        )
         assert [event.payload for event in run.stream.failed_events()] == []
     assert results.seconds.keys() == set(map(str, range(14)))
 
@@ -231,7 +233,10 @@ def seconds_of_results(earlier: type, window: Window, event_count: int) -> dict[
     with Simulation() as sim:
         sim.serve(earlier, name="earlier")
         sim.serve(windowed_server(window), name="later")
-        assert sim.client().run("job", source, ["earlier.add", "later.add"], into=results).stream.late == 0
+        assert (
+            sim.client().run("job", source, ["earlier.add", "later.add"], into=results, max_failures=None).stream.late
+            == 0
+        )
     return results.seconds
 
 

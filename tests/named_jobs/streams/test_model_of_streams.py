@@ -187,7 +187,9 @@ class Stream:
         RUNNING[:] = [self]
 
     def run(self, client: Any) -> Any:
-        return client.run(self.name, Source(self), self.route, into=[self.other, self.picky], **self.options)
+        return client.run(
+            self.name, Source(self), self.route, into=[self.other, self.picky], max_failures=None, **self.options
+        )
 
     def fails(self, place: str, name: str) -> bool:
         return place in self.failing and Random(f"{self.salt} {place} {name}").random() < 0.3

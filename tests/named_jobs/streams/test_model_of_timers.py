@@ -249,10 +249,12 @@ def test_timed_stream_equals_a_plain_loop(seed: int) -> None:
 
         def run(client: Any) -> Any:
             if not is_merged:
-                return client.run("job", topic, route, into=topic, keep=1000)
+                return client.run("job", topic, route, into=topic, keep=1000, max_failures=None)
             reach("sources are merged")
             sources = {name: Partition(topic, number) for number, name in enumerate(["zero", "one"])}
-            return client.run("job", palm.Merge(**sources), ["plain.unwrap", *route], into=topic, keep=1000)
+            return client.run(
+                "job", palm.Merge(**sources), ["plain.unwrap", *route], into=topic, keep=1000, max_failures=None
+            )
 
         supervisor = Supervisor(sim, "job", run)
         supervisor.start()
@@ -301,7 +303,9 @@ def test_failed_timers_change_no_step_of_their_keys(seed: int) -> None:
         # A timer without a waiting event is retried at the time of the watermark, which would change its name.
         events += [events[0] | {"name": key, "key": key, "at": 40, "delay": None} for key in sorted(set(KEYS))]
         topic = Topic(events, rng.choice([1, 4, 30]))
-        supervisor = Supervisor(sim, "job", lambda client: client.run("job", topic, "timed.add", into=topic, keep=1000))
+        supervisor = Supervisor(
+            sim, "job", lambda client: client.run("job", topic, "timed.add", into=topic, keep=1000, max_failures=None)
+        )
         topic.offered = len(events) + 1
         for rules.is_fixed in False, True:
             supervisor.faults = [generate_fault(rng)]

@@ -117,7 +117,7 @@ def test_function_that_declares_no_concurrency_is_not_flooded(kind) -> None:
     with simulate(server_of(kind, PooledService()), name="pooled") as sim:
         sim.serve(Quick, name="quick")
         sim.serve(server_of("stateless", Service(FAST_S, 1), concurrency=200), name="wide")
-        run = sim.client().run("job", range(320), ["quick.update", "wide.update", "pooled.update"])
+        run = sim.client().run("job", range(320), ["quick.update", "wide.update", "pooled.update"], max_failures=None)
         assert run.ledger.delivered == 320 and not list(run.stream.failed_events())
 
 
@@ -126,7 +126,7 @@ def test_timeouts_of_a_pool_do_not_make_batches_grow(kind) -> None:
     """Only the first batch that is too large has failures."""
     with simulate(server_of(kind, PooledService(0.9)), name="pooled") as sim:
         sim.serve(Quick, name="quick")
-        run = sim.client().run("job", range(200), ["quick.update", "pooled.update"])
+        run = sim.client().run("job", range(200), ["quick.update", "pooled.update"], max_failures=None)
         assert len(list(run.stream.failed_events())) < 16
 
 

@@ -29,7 +29,7 @@ def start(sim: Simulation, count: int, route: str | list[str]) -> asyncio.Task:
     client = sim.async_client()
 
     async def create() -> asyncio.Task:
-        return asyncio.create_task(client.run("job", Seconds(count), route))
+        return asyncio.create_task(client.run("job", Seconds(count), route, max_failures=None))
 
     task = sim.complete(create())
     sim.run(3)
@@ -87,7 +87,7 @@ def test_events_behind_a_failed_timer_are_waiting():
 
 def test_finished_job_has_no_owner_and_no_delay():
     with simulate(Sorter, name="sorter") as sim:
-        sim.client().run("job", [START, START - 100], "sorter.keep")
+        sim.client().run("job", [START, START - 100], "sorter.keep", max_failures=None)
         owner, [stage] = status_in(sim)
         assert (owner, stage.delay_s, stage.waiting, stage.late, stage.is_pending) == (None, None, 0, 1, False)
 
@@ -135,7 +135,7 @@ def test_agenda_that_was_stored_without_a_valid_count_is_counted(stored):
 @pytest.mark.parametrize(("server", "function"), [(Sorter, "keep"), (Minutes, "newest")])
 def test_only_the_first_late_event_is_logged_with_its_remedy(server, function, caplog):
     with simulate(server, name="stage") as sim:
-        run = sim.client().run("my job", [1000, *range(40)], f"stage.{function}")
+        run = sim.client().run("my job", [1000, *range(40)], f"stage.{function}", max_failures=None)
         assert run.stream.late == 40
     [text] = [message for message in caplog.messages if "late" in message]
     assert "with time 0 reached stage." in text and "raise `late` or `idle`" in text

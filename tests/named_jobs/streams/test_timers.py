@@ -94,7 +94,7 @@ def test_outage_fires_no_timer_that_a_stored_event_has_moved():
 
 def test_timer_is_not_early_because_of_rounding():
     with simulate(EventAlarms, name="alarms") as sim:
-        run = sim.client().run("job", [[str(n), 1.7e9 + n / 7] for n in range(50)], "alarms.set")
+        run = sim.client().run("job", [[str(n), 1.7e9 + n / 7] for n in range(50)], "alarms.set", max_failures=None)
         assert len(results(run)) == 50 and not list(run.failures())
 
 
@@ -105,7 +105,7 @@ def test_timer_that_never_ends_fails(period, count, advice):
             return [alarm[0], self.now + period], self.now
 
     with simulate(Periodic, name="alarms") as sim:
-        run = sim.client().run("job", [["a", 0]], "alarms.set")
+        run = sim.client().run("job", [["a", 0]], "alarms.set", max_failures=None)
         [failure] = run.failures()
         assert (
             results(run) == list(range(10, 10 + count)) and advice in str(failure.error) and failure.payload == b'"a"'
@@ -158,7 +158,7 @@ def test_timers_that_are_due_together_fire_in_pages_and_can_be_stopped(monkeypat
 
 def test_expired_keys_leave_nothing_in_the_journal():
     with simulate(EventAlarms, name="alarms") as sim:
-        sim.client().run("job", [[str(n), n] for n in range(100)], "alarms.set")
+        sim.client().run("job", [[str(n), n] for n in range(100)], "alarms.set", max_failures=None)
         with sim.journal.transaction(read_only=True) as tx:
             assert tx.execute("SELECT count(*) FROM palm_stream_states WHERE stage NOT IN (-100)") == [(1,)]
 
@@ -180,11 +180,11 @@ def test_results_of_timers_feed_windows_and_their_failures_are_retried():
     with simulate(type("Sorted", (EventAlarms,), {"late": float("inf")}), name="alarms") as sim:
         sim.serve(Count)
         client = sim.client()
-        assert [window["value"][0] for window in results(client.run("job", events, route))] == ["ac"]
+        assert [window["value"][0] for window in results(client.run("job", events, route, max_failures=None))] == ["ac"]
         assert client.named_jobs.info("job").failed_results == 1
         broken.clear()
         assert client.named_jobs.retry("job") == 1
-        run = client.run("job", events, route)
+        run = client.run("job", events, route, max_failures=None)
         assert [window["value"][0] for window in results(run)] == ["ac", "b"] and not list(run.failures())
 
 
@@ -200,11 +200,11 @@ def test_failed_timer_fires_before_the_next_events_of_its_key(caplog, base, is_f
 
     with simulate(Failing, name="alarms") as sim:
         client = sim.client()
-        client.run("job", source, "alarms.set")
+        client.run("job", source, "alarms.set", max_failures=None)
         assert client.named_jobs.retry("job") == (not is_fixed_in_time)
         assert sum("holds back the later events" in text for text in caplog.messages) == (not is_fixed_in_time)
         is_retry = True
-        run = client.run("job", source, "alarms.set")
+        run = client.run("job", source, "alarms.set", max_failures=None)
         times = [now for key, now in results(run) if key == "a"]
         assert [round(now - times[0]) for now in times] == [0, 15, 27] and not list(run.failures())
 
@@ -230,7 +230,7 @@ def test_timers_that_only_delete_states_keep_no_later_window_open():
     source = Schedule([(0, ["a", 0])], end_s=10)
     with simulate(Expiring) as sim:
         sim.serve(Count)
-        sim.client().run("job", source, ["expiring.first", "count.add"], into=source)
+        sim.client().run("job", source, ["expiring.first", "count.add"], into=source, max_failures=None)
     assert [second for second, _ in source.written.values()] == [1 + 2]
 
 

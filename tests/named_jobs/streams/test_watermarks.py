@@ -82,7 +82,7 @@ def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
     with simulate(Count, name="count") as sim:
         client = sim.client()
         sim.at(kill_at, lambda: sim.crash(client))
-        run = client.run("job", Topic([*schedule, (0, 0, 31)], partitions=4), "count.add", into=sink)
+        run = client.run("job", Topic([*schedule, (0, 0, 31)], partitions=4), "count.add", into=sink, max_failures=None)
         # Limit in docs/named-jobs.md: "A write that is repeated after a crash has the same results and the same ids."
         assert sorted(set(sink.windows)) == [(start, 6) for start in range(0, 50, 10)] and run.stream.late == 1
 
@@ -125,7 +125,9 @@ def test_partition_is_not_idle_while_its_events_wait_for_a_slow_stage():
 
     schedule = [(0, 1, 0), *((0, 0, at) for at in range(100)), *[(4, 0, 100)] * 50, (4, 1, 1)]
     with simulate(Slow, name="count") as sim:
-        run = sim.client().run("job", Topic(schedule, partitions=2, end_s=20, batch=200), "count.add")
+        run = sim.client().run(
+            "job", Topic(schedule, partitions=2, end_s=20, batch=200), "count.add", max_failures=None
+        )
         assert run.stream.late == 0
 
 
@@ -153,7 +155,7 @@ def test_idle_stage_leaves_its_window_open_for_the_results_of_earlier_ones(shift
         if has_middle:
             sim.serve(Middle, name="middle")
         sim.serve(Last, name="last")
-        assert sim.client().run("job", source, [*route, "last.add"]).stream.late == 0
+        assert sim.client().run("job", source, [*route, "last.add"], max_failures=None).stream.late == 0
 
 
 @pytest.mark.parametrize(
@@ -179,7 +181,7 @@ def test_idle_stage_with_an_unusual_time_makes_no_result_of_an_earlier_one_late(
     source = Topic([(3 * n, 0, 10 * n) for n in range(8)])
     with simulate(Count, name="count") as sim:
         sim.serve(Last, name="last")
-        assert sim.client().run("job", source, ["count.add", "last.add"]).stream.late == 0
+        assert sim.client().run("job", source, ["count.add", "last.add"], max_failures=None).stream.late == 0
 
 
 def test_idle_stage_waits_for_a_result_that_a_keyed_stage_holds_back():
@@ -203,7 +205,10 @@ def test_idle_stage_waits_for_a_result_that_a_keyed_stage_holds_back():
     with simulate(Count, name="count") as sim:
         sim.serve(Previous, name="previous")
         sim.serve(Last, name="last")
-        assert sim.client().run("job", source, ["count.add", "previous.swap", "last.add"]).stream.late == 0
+        assert (
+            sim.client().run("job", source, ["count.add", "previous.swap", "last.add"], max_failures=None).stream.late
+            == 0
+        )
 
 
 @pytest.mark.parametrize(
@@ -234,7 +239,10 @@ def test_idle_stage_after_one_without_idle_waits_only_for_a_reason(monkeypatch, 
     source, seconds = Topic([(0, 0, at) for at in (0, 10, 20, last_at)], end_s=60, batch=4), []
     with simulate(First, name="count") as sim:
         sim.serve(Last, name="last")
-        assert sim.client().run("job", source, ["count.add", "last.add"], into=Closings()).stream.late == 0
+        assert (
+            sim.client().run("job", source, ["count.add", "last.add"], into=Closings(), max_failures=None).stream.late
+            == 0
+        )
     assert seconds[0] == closed_s
     assert any("count.add still holds events" in text for text in caplog.messages) == (closed_s > 1)
 
@@ -245,7 +253,7 @@ def test_time_in_milliseconds_fails_alone_unless_the_limit_is_lifted(ahead, fail
         window = Window(10, **ahead)
 
     with simulate(Limited, name="count") as sim:
-        run = sim.client().run("job", [[1, 1], [1_800_000_000_000, 1], [2, 1]], "count.add")
+        run = sim.client().run("job", [[1, 1], [1_800_000_000_000, 1], [2, 1]], "count.add", max_failures=None)
         assert [failure.sequence for failure in run.failures()] == failed
         assert ("not milliseconds" in str(next(run.failures()).error)) == (not ahead)
 
@@ -257,7 +265,7 @@ def test_stream_may_count_milliseconds_throughout(gap_s):
     times = [start, start + 1, start + 12, start + 86_400_000]
     with simulate(Count, name="count") as sim:
         source = Topic([(index * gap_s, 0, at) for index, at in enumerate(times)])
-        assert sim.client().run("job", source, "count.add", into=sink).ledger.failed == 0
+        assert sim.client().run("job", source, "count.add", into=sink, max_failures=None).ledger.failed == 0
     assert sink.windows == [(start, 2), (start + 10, 1), (start + 86_400_000, 1)]
 
 
@@ -266,13 +274,15 @@ def test_first_event_in_milliseconds_makes_no_other_late(gap_s):
     sink = Results()
     with simulate(Count, name="count") as sim:
         source = Topic([(index * gap_s, 0, at) for index, at in enumerate([1_800_000_000_000, 1, 2, 11])])
-        sim.client().run("job", source, "count.add", into=sink)
+        sim.client().run("job", source, "count.add", into=sink, max_failures=None)
     assert sink.windows[:2] == [(0, 2), (10, 1)]
 
 
 def test_events_can_walk_into_the_future_with_the_watermark():
     with simulate(Count, name="count") as sim:
-        run = sim.client().run("job", [[at, 1] for at in range(0, 4_000_000_000, 30_000_000)], "count.add")
+        run = sim.client().run(
+            "job", [[at, 1] for at in range(0, 4_000_000_000, 30_000_000)], "count.add", max_failures=None
+        )
         assert run.ledger.failed == 0
 
 
@@ -290,7 +300,7 @@ def test_reset_and_replay_repair_a_running_stream():
     seen, sink = [], Results()
     with simulate(Count, name="count") as sim:
         client = sim.client()
-        run = client.run("job", Topic(schedule, on_read=operate), "count.add", into=sink)
+        run = client.run("job", Topic(schedule, on_read=operate), "count.add", into=sink, max_failures=None)
         assert seen == [(FAR, 2)] and run.stream.late == run.ledger.failed == 0
     assert sink.windows == [(0, 1), (0, 2), (10, 2), (20, 1), (FAR, 1)] and len(set(sink.ids)) == 5
 
@@ -302,9 +312,9 @@ def test_replay_adds_a_late_event_only_to_the_windows_that_missed_it():
     events, sink = [[6, 1], [11, 1], [9, 1]], Results()
     with simulate(Sliding, name="count") as sim:
         client = sim.client()
-        client.run("job", events, "count.add", into=sink)
+        client.run("job", events, "count.add", into=sink, max_failures=None)
         client.named_jobs.retry("job", late=True)
-        assert client.run("job", events, "count.add", into=sink).ledger.delivered == 3
+        assert client.run("job", events, "count.add", into=sink, max_failures=None).ledger.delivered == 3
     assert sink.windows == [(0, 1), (5, 3), (10, 1), (0, 2)]
 
 
@@ -322,13 +332,13 @@ def test_rejected_window_is_a_failure_and_is_retried_at_that_sink_only():
     events, picky, other = [[1, 1], [11, 1], [21, 1]], Results(rejected=[10]), Results()
     with simulate(Count, name="count") as sim:
         client = sim.client()
-        run = client.run("job", events, "count.add", into=[picky, other])
+        run = client.run("job", events, "count.add", into=[picky, other], max_failures=None)
         [failure] = run.failures()
         assert isinstance(failure.error, ResultRejected) and json.loads(failure.payload)["start"] == 10
         assert [outcome.error is None for outcome in run.outcomes() if outcome.sequence is None] == [True, True, False]
         picky.rejected = []
         assert client.named_jobs.retry("job") == 1
-        assert not list(client.run("job", events, "count.add", into=[picky, other]).failures())
+        assert not list(client.run("job", events, "count.add", into=[picky, other], max_failures=None).failures())
     assert picky.windows == [(0, 1), (20, 1), (10, 1)] and other.windows == sorted(picky.windows)
 
 
@@ -357,8 +367,11 @@ def test_result_that_a_table_rejected_is_written_by_a_retry_without_running_agai
         client = sim.client()
         execute("CREATE TABLE totals (total INTEGER)")
         execute("CREATE TRIGGER no BEFORE INSERT ON totals WHEN NEW.total = 3 BEGIN SELECT RAISE(ABORT, 'no'); END")
-        assert len(list(client.run("job", payloads, "server.add", into=Table("totals")).failures())) == 1
+        assert (
+            len(list(client.run("job", payloads, "server.add", into=Table("totals"), max_failures=None).failures()))
+            == 1
+        )
         execute("DROP TRIGGER no")
         client.named_jobs.retry("job")
-        assert not list(client.run("job", payloads, "server.add", into=Table("totals")).failures())
+        assert not list(client.run("job", payloads, "server.add", into=Table("totals"), max_failures=None).failures())
         assert execute("SELECT total FROM totals ORDER BY 1") == [(total,) for total in totals]

@@ -103,7 +103,7 @@ def test_keyed_stream_with_sliding_windows_equals_the_serial_computation() -> No
     with simulate(Users, name="users", instances=3) as sim:
         sim.serve(Minutes, name="minutes", instances=2)
         client = sim.client()
-        run = client.run("clicks", events, ROUTE)
+        run = client.run("clicks", events, ROUTE, max_failures=None)
         assert observed(client, "clicks") == serial(events)
         assert run.stream.late == run.ledger.failed == 39
 
@@ -113,7 +113,7 @@ def test_window_closes_by_watermark_then_by_idle_timeout_and_at_the_end() -> Non
     source = Timed([(0, [1]), (1, [11.9]), (2, [9]), (3, [12]), (4, [8]), (20, [15]), (21, [20])], end_s=23)
     log = Log(source)
     with simulate(Lists, name="lists") as sim:
-        run = sim.client().run("times", source, "lists.add", into=log)
+        run = sim.client().run("times", source, "lists.add", into=log, max_failures=None)
         assert log.windows == [(3, 0, [1, 9]), (9, 10, [11.9, 12]), (23, 20, [20])]
         assert [(event.payload, type(event.error)) for event in run.stream.failed_events()] == [
             (b"[8]", LateEvent),
@@ -131,7 +131,7 @@ def test_generator_that_pauses_delivers_its_events_before_the_idle_timeout() -> 
         yield [4]
 
     with simulate(Lists, name="lists") as sim:
-        run = sim.client().run("times", pausing(), "lists.add")
+        run = sim.client().run("times", pausing(), "lists.add", max_failures=None)
         assert [window["value"] for window in windows_of(run)] == [[1, 2, 3]] and run.stream.late == 1
 
 
@@ -158,13 +158,15 @@ def test_later_window_stage_waits_for_the_idle_timeout_of_an_earlier_one() -> No
     with simulate(Lists, name="lists") as sim:
         sim.serve(Unpack, name="unpack")
         sim.serve(Minute, name="minute")
-        run = sim.client().run("times", source, ["lists.add", "unpack.value", "minute.add"], into=log)
+        run = sim.client().run(
+            "times", source, ["lists.add", "unpack.value", "minute.add"], into=log, max_failures=None
+        )
         assert log.windows == [(6, 0, [1, 14])] and not run.stream.late
 
 
 def test_event_that_cannot_be_added_or_timed_fails_alone() -> None:
     with simulate(Lists, name="lists") as sim:
-        run = sim.client().run("times", [[1], [2, 13], [], [1e18], [3]], "lists.add")
+        run = sim.client().run("times", [[1], [2, 13], [], [1e18], [3]], "lists.add", max_failures=None)
         assert windows_of(run) == [{"key": None, "start": 0, "end": 10, "value": [1, 3]}]
         unlucky, empty, huge = [str(failure.error) for failure in run.failures()]
     assert "unlucky" in unlucky and "IndexError" in empty and "must return seconds" in huge
@@ -184,7 +186,7 @@ def test_late_event_is_not_counted_again_by_a_retry() -> None:
     source, retried = Retrying([(0, [11]), (0, [9]), (20, [12])]), []
     with simulate(Sliding, name="lists") as sim:
         client = sim.client()
-        run = client.run("times", source, "lists.add")
+        run = client.run("times", source, "lists.add", max_failures=None)
         assert [window["value"] for window in windows_of(run)] == [[11, 9, 12], [11, 12]]
         [failure] = run.failures()
         assert isinstance(failure.error, LateEvent) and run.stream.late == 1 and retried == [1]
@@ -197,7 +199,7 @@ def test_window_result_that_fails_in_a_later_stage_is_kept() -> None:
 
     with simulate(Lists, name="lists") as sim:
         sim.serve(Picky, name="picky")
-        run = sim.client().run("times", [[1], [11]], ["lists.add", "picky.check"])
+        run = sim.client().run("times", [[1], [11]], ["lists.add", "picky.check"], max_failures=None)
         [failure], [event] = run.failures(), run.stream.failed_events()
         assert windows_of(run) == [0.1] and failure.sequence is None and "ZeroDivisionError" in str(failure.error)
         assert json.loads(event.payload)["value"] == [1] and event.id == failure.id
@@ -231,12 +233,12 @@ def test_changed_window_size_under_an_old_name_is_refused() -> None:
 
     with simulate(Lists, name="lists") as sim:
         client = sim.client()
-        client.run("times", [[1], [2, 13]], "lists.add")
+        client.run("times", [[1], [2, 13]], "lists.add", max_failures=None)
         client.named_jobs.retry("times")
         sim.upgrade("lists", Wider)
         sim.run(10)
         with pytest.raises(JobChanged, match="had windows of 10 s every 10 s, but now has windows of 20 s.*start over"):
-            client.run("times", [[1], [2, 13]], "lists.add")
+            client.run("times", [[1], [2, 13]], "lists.add", max_failures=None)
 
 
 def test_windowed_server_needs_a_window_and_a_time() -> None:

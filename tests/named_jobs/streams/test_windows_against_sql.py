@@ -42,7 +42,7 @@ def test_files_of_the_same_hours_are_counted_in_full(logs, batch, crash_at_s, ha
             (sim.folder / f"{number}.jsonl").write_text("\n".join(lines))
         client = sim.client()
         sim.at(crash_at_s, lambda: sim.crash(client))
-        run = client.run("job", Files(sim.folder / "*.jsonl"), "hits.add", returns=dict)
+        run = client.run("job", Files(sim.folder / "*.jsonl"), "hits.add", returns=dict, max_failures=None)
         windows = [result for outcome in run.outcomes() for result in outcome.results]
         assert run.stream.late == has_late_event
     with closing(sqlite3.connect(":memory:")) as database:
