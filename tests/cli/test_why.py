@@ -13,7 +13,7 @@ import pytest
 
 from palm import Client
 from palm.cli.main import main
-from palm.errors import JobCancelled
+from palm.errors import HandlerFailed, JobCancelled
 from palm.journal.urls import open_journal
 from palm.tasks.table import TaskTable
 from tests.support.cluster import Cluster, wait_until
@@ -73,3 +73,14 @@ def test_why_gives_the_error_of_tasks_that_await_a_retry(letters: Cluster, tmp_p
         add(TaskTable(journal, "palm"), 3, delay=3600, failed_tries=1)
     assert main(["why", "tasks", "--etcd", letters.endpoint, "--journal", journal.url]) == 0
     assert "3 tasks of crm.sync await a retry, most recently after KeyError" in capsys.readouterr().out
+
+
+def test_why_mentions_failed_tasks_without_a_job(letters: Cluster, tmp_path, capsys) -> None:
+    options = "--journal", f"sqlite:///{tmp_path}/journal.db", "--namespace", "failed"
+    letters.serve(*options)
+    with Client(letters.endpoint, journal=options[1], namespace="failed") as client, pytest.raises(HandlerFailed):
+        client.enqueue("letters.fail", "x").result(timeout=60)
+    assert main(["why", "--etcd", letters.endpoint, *options]) == 0
+    out, errors = capsys.readouterr()
+    assert "tasks of letters: 0 waiting, 0 delayed, 0 running, 1 failed" in out and "no connected" not in errors
+    assert "`palm tasks errors --server letters --namespace failed`" in out
