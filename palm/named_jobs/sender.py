@@ -153,11 +153,19 @@ class Segment:
             # Start reading the results now, so that closing the client cancels the job instead of waiting for it.
             runner.pop_chunk()
             core.start_job(runner, signal.set)
+            is_cancelled = False
             while chunk := self._pop() or run_steps(wait.wait_for(signal.set, self._pop), signal):
-                self._deliver(chunk, on_endings)
+                _, _, statuses = chunk
+                # Cancelled messages stay unfinished. Only the end of the job tells who has cancelled them.
+                if statuses is not None and Status.CANCELLED in statuses:
+                    is_cancelled = True
+                    runner.cancel()
+                if not is_cancelled:
+                    self._deliver(chunk, on_endings)
+                runner.report_chunk(chunk)
             if (error := runner.take_error()) is not None:
                 raise error
-            if core.is_closed:
+            if core.is_closed or is_cancelled:
                 raise client_closed_error()
         finally:
             with self._threads.changed:
@@ -181,8 +189,6 @@ class Segment:
 
     def _deliver(self, chunk: Chunk, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
         indexes, payloads, statuses = chunk
-        if statuses is not None and Status.CANCELLED in statuses:
-            raise client_closed_error()  # these messages stay unfinished
         if isinstance(indexes, ReducedIndexes):
             self.emitted += endings_of(chunk, self._runner.route)
             self.emitted_keys += indexes.keys or [None] * len(indexes)
@@ -190,7 +196,6 @@ class Segment:
             with self._threads.changed:
                 sequences = self._unfinished.finish(indexes)
             on_endings(indexes, sequences, endings_of((sequences, payloads, statuses), self._runner.route))
-        self._runner.report_chunk(chunk)
 
     def _batches(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[Sequence[bytes]]:
         engine, route = self._runner.engine, self._runner.route
