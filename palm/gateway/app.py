@@ -53,7 +53,7 @@ class Gateway:
         self._client = client
         self._drain = Drain()
         store = client.dead_letters
-        self._monitoring = Monitoring(client, store, JournalWatch(copy(client.task_table)), namespace)
+        self._monitoring = Monitoring(client, store, JournalWatch(copy(client.task_table)), namespace, tokens)
         self._websockets = WebSocketRoute(client, memory)
         self._guard = Guard(tokens, public_urls)
         calls = self._calls = CallRoutes(client, memory, self._drain, call_settings)

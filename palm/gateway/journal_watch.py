@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
 from palm.core.route import parse_route
-from palm.errors import PalmError
+from palm.errors import PalmError, format_exception_line
+from palm.gateway.job_problems import JobProblem, count_failures, find_problems
 from palm.gateway.network_time import MeteredJournal
 from palm.journal.lock_holders import describe_blockers, find_blockers
 from palm.journal.silence import NOTICE_AFTER_S, WatchedJournal
@@ -74,6 +77,13 @@ class JournalView(NamedTuple):
     """For how long the next read has had no answer, or 0 if that is less than `NOTICE_AFTER_S`."""
     lock: str = ""
     """Names the sessions that block that read, if they are known."""
+    job_problems: Sequence[JobProblem] = ()
+    file: str = ""
+    """The path of an SQLite journal."""
+    is_file_lost: bool = False
+    """Whether `error` says that this file was deleted or replaced."""
+    age_s: float = 0.0
+    """The time since the read began."""
 
     @property
     def is_up(self) -> bool:
@@ -85,6 +95,8 @@ class JournalView(NamedTuple):
         retries = [one._replace(error=one.error[:MAX_ERROR_LENGTH]) for one in self.retries]
         return {
             "is_journal_stale": bool(self.error or self.silent_s),
+            "journal_error": self.error,
+            "journal_age_s": self.age_s,
             "task_counts": [
                 backlog._asdict()
                 | {"oldest_wait_s": self.oldest_waits_s.get(backlog.server, 0.0)}
@@ -125,7 +137,12 @@ class JournalWatch:
         self._lock = ""
         self._lock_search: asyncio.Future[None] | None = None
         self._lock_stale_at = 0.0
-        self._view = JournalView(namespace=table.namespace)
+        url = table.journal.url
+        self._file = url.removeprefix("sqlite:///") if url.startswith("sqlite:///") else ""
+        self._file_status: os.stat_result | None = None
+        """Identifies the file that was read first."""
+        self._view = JournalView(namespace=table.namespace, file=self._file)
+        self._read_at: float | None = None
         self._reading: asyncio.Future[None] | None = None
         self._stale_at = 0.0
         self._last_read_s = 0.0
@@ -141,14 +158,24 @@ class JournalWatch:
             self._reading = asyncio.wrap_future(self._threads.submit(self._refresh))
         if self._reading is not None:
             await asyncio.wait([self._reading], timeout=WAIT_S)
+        view = self._view._replace(age_s=0.0 if self._read_at is None else time.monotonic() - self._read_at)
+        if self._is_file_lost():  # also between reads, which may be minutes apart
+            return view._replace(error=f"the file {self._file} has been deleted or replaced", is_file_lost=True)
         silent_s = self._watched.silent_s
         if silent_s < NOTICE_AFTER_S:
             self._lock, self._lock_stale_at = "", 0.0
-            return self._view
+            return view
         if (self._lock_search is None or self._lock_search.done()) and time.monotonic() >= self._lock_stale_at:
             self._lock_search = asyncio.wrap_future(self._threads.submit(self._find_lock))
             await asyncio.wait([self._lock_search], timeout=WAIT_S)
-        return self._view._replace(silent_s=silent_s, lock=self._lock)
+        return view._replace(silent_s=silent_s, lock=self._lock)
+
+    def _is_file_lost(self) -> bool:
+        """Whether the path no longer leads to the SQLite file, which open connections would continue to read."""
+        try:
+            return self._file_status is not None and not os.path.samestat(self._file_status, os.stat(self._file))
+        except OSError:
+            return True
 
     def _find_lock(self) -> None:
         blockers = find_blockers(self._watched.inner)
@@ -161,6 +188,8 @@ class JournalWatch:
         journal.reset()
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
+                if self._file and self._file_status is None:
+                    self._file_status = os.stat(self._file)
                 backlogs, failed = counts.backlogs(table), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
                 failures = [backlog.failed for backlog in backlogs], [(task.id, task.finished_at) for task in failed]
                 groups = self._view.error_groups if failures == self._failures else counts.error_groups(table)
@@ -185,16 +214,25 @@ class JournalWatch:
                     oldest_waits_s=waits.oldest_waits_s(table),
                     namespace=table.namespace,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
+                    job_problems=find_problems(journal, table.namespace, jobs, self._view.job_problems),
+                    file=self._file,
                 )
                 read_s = time.monotonic() - started_at - journal.network_s
                 self._view = view._replace(retries=self._read_retries(backlogs))
-                self._failures = failures
+                self._failures, self._read_at = failures, started_at
                 pause_s = max(pause_s, IDLE_FACTOR * min(read_s, self._last_read_s))
                 self._last_read_s = read_s
             else:
                 self._view = self._view._replace(last_failures={})
         except PalmError as error:
             self._view = self._view._replace(error=str(error))
+        except (
+            Exception
+        ) as error:  # such as a row that cannot be decoded: the last view must not pass for a current one
+            text = format_exception_line(type(error).__name__, str(error))
+            if text != self._view.error:
+                logging.getLogger("palm.gateway").exception("cannot read the journal")
+            self._view = self._view._replace(error=text)
         self._stale_at = time.monotonic() + pause_s
 
     def _read_retries(self, backlogs: Sequence[Backlog]) -> Sequence[AwaitedRetries]:
@@ -245,6 +283,6 @@ def _job(job: JobInfo, status: JobStatus) -> dict[str, Any]:
         "updated_at": job.updated_at,
         "sent": ledger.sent,
         "delivered": ledger.delivered,
-        "failed": ledger.failed + ledger.expired + ledger.dead_lettered + job.failed_results,
+        "failed": count_failures(job),
         **status.as_dict(),
     } | ({} if job.share_done is None else {"share_done": job.share_done})

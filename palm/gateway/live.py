@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from typing import Any, Sequence
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from palm.errors import JournalError, PalmError
 from palm.gateway import dead_letters
@@ -17,7 +17,7 @@ from palm.gateway.guard import granted_scopes
 from palm.gateway.journal_watch import JournalView, JournalWatch
 from palm.gateway.redaction import is_viewer, redact
 from palm.gateway.route_graph import route_graph
-from palm.gateway.tokens import Scope
+from palm.gateway.tokens import Scope, Tokens
 from palm.gateway.watch import ClusterWatch
 from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 from palm.runtime.client.activity import last_errors
@@ -37,8 +37,11 @@ MAX_ALERTS = 100
 
 
 class DashboardEvents:
-    def __init__(self, watch: ClusterWatch, store: DeadLetterStore, journal: JournalWatch, namespace: str) -> None:
+    def __init__(
+        self, watch: ClusterWatch, store: DeadLetterStore, journal: JournalWatch, namespace: str, tokens: Tokens
+    ) -> None:
         self.is_stopping = False
+        self._tokens = tokens
         self._watch = watch
         self._store = store
         self._journal = journal
@@ -52,7 +55,7 @@ class DashboardEvents:
         self._letters: list[StoredDeadLetter] = []
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
-        """`GET /events`: send a snapshot every second or two, until the page is closed."""
+        """`GET /events`: send a snapshot every second or two, until the page is closed or its token is replaced."""
         headers = {
             "Content-Type": "text/event-stream",
             "X-Accel-Buffering": "no",  # tells nginx to pass each event on at once
@@ -61,6 +64,8 @@ class DashboardEvents:
         response = web.StreamResponse(headers=headers)
         await response.prepare(request)
         while request.method != "HEAD" and not self.is_stopping:
+            if self._tokens.scopes_of(request.headers.get(hdrs.AUTHORIZATION, "")) != granted_scopes(request):
+                break
             await response.write(await self._next_event(is_viewer(request)))
             await asyncio.sleep(EVENT_INTERVAL_S)
         return response

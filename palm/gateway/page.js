@@ -1,26 +1,18 @@
-// The connection to the gateway, and the operator's actions. URLs are relative, so the page works under a path prefix.
+// The stream of snapshots, and the operator's actions.
 
 const HOUR_REFRESH_MS = 10_000;
 const SILENCE_LIMIT_MS = 10_000;  // without an event for this long, the gateway counts as unreachable
 const RECONNECT_DELAY_MS = 2_000;
-const TASK_REFRESH_MS = 500;
 const NOTICE_MS = 10_000;
-let token = sessionStorage.getItem("palm-token") ?? "", hourReadAt = -HOUR_REFRESH_MS, lastEventAt = null, noticeTimer, taskTimer;
+const TOKEN_REFUSALS = [400, 403, 431];  // besides 401: the token is too long, or may not read
+let noticeTimer;
 
-const request = (path, options) => fetch(path, {...options, headers: token ? {Authorization: `Bearer ${token}`} : {}});
-
-// Return the JSON body of the response, or throw the gateway's explanation.
-async function requestJson(path, method = "GET") {
-  const response = await request(path, {method});
-  const body = await response.json().catch(() => null);
-  if (!response.ok) throw new Error(body?.detail ?? `HTTP ${response.status}`);
-  return body;
-}
-
-function notify(text) {
+// Show a notice. One that `stays` has a command to copy, and remains until the next notice or action.
+function notify(text, stays = false) {
+  if (session.signal.aborted) return;
   byId("notice").textContent = printable(text);
   clearTimeout(noticeTimer);
-  noticeTimer = setTimeout(() => byId("notice").textContent = "", NOTICE_MS);
+  if (!stays) noticeTimer = setTimeout(() => byId("notice").textContent = "", NOTICE_MS);
 }
 
 const isConfirmed = question => confirm(printable(question));
@@ -50,24 +42,30 @@ const ACTIONS = {
     byId("log-lines").scrollTop = byId("log-lines").scrollHeight;
   },
   async replay(id) {
-    const {route} = findLetter(id), {results, first} = await requestJson(`dead-letters/${id}/replay`, "POST");
+    const letter = findLetter(id), replay = resume => requestJson(`dead-letters/${id}/replay${resume ? "" : "?resume=false"}`, "POST");
+    const outcome = await replay(true).catch(error => {
+      if (error.status !== 409 || !error.message.includes("--no-resume")) throw error;
+      return isConfirmed(`${error.message}\n\nReplay it from its first stage anyway?`) ? replay(false) : notify(error.message, true);
+    });
+    if (!outcome) return;
+    const {results, first, route = letter.route} = outcome;
     notify(`Delivered to ${route}: ${results ? first : "no result"}${results > 1 ? ` and ${plural(results - 1, "more result")}` : ""}`);
   },
   async replayTask(id) {
     const replay = confirmed => requestJson(`task/replay?id=${encodeURIComponent(id)}&confirmed=${confirmed}`, "POST");
     const {risks} = await replay(false);
     if (risks.length) {
-      if (!isConfirmed(`Replay task ${id} anyway? Note that ${risks.join("; ")}.`)) return;
+      if (!isConfirmed(`${risks.join("; ")}\n\nReplay task ${id} anyway?`)) return notify(risks.join("; "), true);
       await replay(true);
     }
     notify(`Task ${id} will run again.`);
-    await findTasks();
+    followTasks();
   },
   async cancelTask(id) {
     if (!isConfirmed(`Cancel task ${id}?`)) return;
     await requestJson(`tasks/${encodeURIComponent(id)}/cancel`, "POST");
     notify(`Cancelled task ${id}.`);
-    await findTasks();
+    followTasks();
   },
   async resumeTasks(target) {
     await requestJson(`tasks/resume?${new URLSearchParams({target})}`, "POST");
@@ -81,104 +79,68 @@ const ACTIONS = {
 };
 
 byId("main").onclick = async event => {
-  const {action, id} = event.target.dataset;
+  const {action, id} = event.target.dataset, {pending, expanded} = view;
   if (action === "expand") {
-    if (!view.expanded.delete(id)) view.expanded.add(id);
-  } else if (action) {
-    const done = ACTIONS[action](id).catch(error => notify(`${event.target.textContent} failed: ${error.message}`));
-    view.pending.add(`${action} ${id}`);
+    if (!expanded.delete(id)) expanded.add(id);
+  } else if (action && event.detail < 2) {  // the second click of a double click is not aimed at anything
+    notify("");
+    const done = ACTIONS[action](id).catch(error => notify(`${event.target.textContent} failed: ${error.message}`, error.message.includes("`")));
+    pending.add(`${action} ${id}`);
     draw();
     await done;
-    view.pending.delete(`${action} ${id}`);
+    pending.delete(`${action} ${id}`);
   }
   if (action) draw();
 };
 
-async function findTasks() {
-  if (shownTaskId() !== null) return;  // a task's own page refreshes itself
-  const query = new URLSearchParams([...new FormData(byId("tasks").querySelector("form"))].filter(([, value]) => value));
-  const tasks = String(query) ? await requestJson(`tasks?${query}&limit=${MAX_FOUND_TASKS}`) : null;
-  view.foundTasks = tasks?.map(task => ({...task, is_cancelled: task.error?.error === "JobCancelled"}));
-  draw();
-}
-
-// The task's page has its own requests, because the snapshot is rarely refreshed if the journal has millions of tasks.
-async function followTask() {
-  const id = shownTaskId();
-  if (id === null) return;
-  const task = document.hidden ? view.task : await requestJson(`task?${new URLSearchParams({id})}`).catch(error => ({problem: error.message}));
-  if (id !== shownTaskId()) return;
-  view.task = task;
-  draw();
-  clearTimeout(taskTimer);
-  taskTimer = setTimeout(followTask, task?.finished_at ? 4 * TASK_REFRESH_MS : TASK_REFRESH_MS);
-}
-
-window.onhashchange = () => {
-  const wasOnTask = !byId("task").hidden;
-  view.task = undefined;
-  draw();
-  followTask();
-  if (wasOnTask) byId(location.hash.slice(1))?.scrollIntoView();  // the section was hidden when the browser tried
-};
-
-byId("tasks").onsubmit = event => {
-  event.preventDefault();
-  findTasks().catch(error => notify(`The search failed: ${error.message}`));
-};
-
 // A dead letter's payload is fetched when it is opened. Toggle events do not bubble, so they are captured.
 byId("dead-letters").addEventListener("toggle", async ({target}) => {
-  const letter = findLetter(target.dataset.letter);
+  const letter = view.snapshot && findLetter(target.dataset.letter), {payloads} = view;
   if (!target.open || !letter || !view.mayOperate) return;
-  view.payloads.set(letter.id, await requestJson(`dead-letters/${letter.id}`).then(
+  payloads.set(letter.id, await requestJson(`dead-letters/${letter.id}`).then(
     ({payload}) => payload + (letter.bytes > new Blob([payload]).size ? "\n…" : ""), error => error.message));
   draw();
 }, true);
 
 function show(snapshot) {
-  if (snapshot.error) return setConnection(false, snapshot.error);
+  if (snapshot.error) return setConnection(snapshot.error);
   view.snapshot = snapshot;
   measureCpu(snapshot);
-  draw();
-  setConnection(true, "live");
+  setConnection("");
 }
 
-function setConnection(isLive, text) {
+// `outage` says why the snapshot is out of date, or is "" if it is not.
+function setConnection(outage) {
   const problems = view.snapshot?.problem_count;
-  if (byId("live").textContent !== printable(text)) byId("live").textContent = printable(text);
-  byId("live").className = isLive ? "on" : "off";
-  byId("main").className = isLive ? "" : "stale";
-  document.title = !isLive ? "PALM (disconnected)" : problems ? `(${problems}) PALM` : "PALM";
+  view.outage = outage;
+  document.title = outage ? "PALM (disconnected)" : problems ? `(${problems}) PALM` : "PALM";
+  draw();
 }
 
-async function refreshHour(signal) {
-  if (performance.now() - hourReadAt < HOUR_REFRESH_MS) return;
-  hourReadAt = performance.now();
-  const response = await request("hour", {signal});
-  if (response.ok) view.hour = await response.json();
+async function refreshHour() {
+  if (performance.now() - view.hourReadAt < HOUR_REFRESH_MS) return;
+  const current = view;
+  current.hourReadAt = performance.now();
+  current.hour = await requestJson("hour", "GET", SILENCE_LIMIT_MS).catch(() => current.hour);
 }
 
-async function listen() {  // uses fetch, because an EventSource cannot send a token
+async function listen(signal) {  // uses fetch, because an EventSource cannot send a token
   const silence = new AbortController();
   let timer = setTimeout(() => silence.abort(), SILENCE_LIMIT_MS);
   try {
-    const response = await request("events", {signal: silence.signal});
-    if (response.status === 401 || response.status === 403) {
-      byId("login").hidden = false;
-      return setConnection(false, response.status === 403 ? (await response.json()).detail : token ? "the token is wrong" : "a token is required");
-    }
+    const response = await request("events", "GET", silence);
+    if (TOKEN_REFUSALS.includes(response.status)) signOut((await response.json().catch(() => null))?.detail ?? "the token is wrong");
     if (!response.ok) throw new Error(`HTTP ${response.status}`);
     view.mayOperate = response.headers.get("X-Palm-May-Operate") === "yes";
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
       clearTimeout(timer);
       timer = setTimeout(() => silence.abort(), SILENCE_LIMIT_MS);
-      lastEventAt = new Date();
+      view.lastEventAt = new Date();
       const events = (rest + chunk.value).split("\n\n");
       rest = events.pop();
-      await refreshHour(silence.signal);
-      if (events.length) show(JSON.parse(events.at(-1).slice("data: ".length)));
+      await refreshHour();
+      if (events.length && !silence.signal.aborted) show(JSON.parse(events.at(-1).slice("data: ".length)));
     }
   } catch (error) {
     console.info(String(error));
@@ -186,18 +148,11 @@ async function listen() {  // uses fetch, because an EventSource cannot send a t
     clearTimeout(timer);
     silence.abort();
   }
-  setConnection(false, `no data from the gateway${lastEventAt ? ` since ${lastEventAt.toLocaleTimeString()}` : ""}`);
-  setTimeout(listen, RECONNECT_DELAY_MS);
+  if (signal.aborted) return;
+  setConnection(`no data from the gateway${view.lastEventAt ? ` since ${view.lastEventAt.toLocaleTimeString()}` : ""}`);
+  await sleep(RECONNECT_DELAY_MS);
+  if (!signal.aborted) listen(signal);
 }
 
-byId("login").onsubmit = event => {
-  event.preventDefault();
-  token = byId("token").value.trim();
-  sessionStorage.setItem("palm-token", token);
-  byId("login").hidden = true;
-  listen();
-};
-document.onvisibilitychange = draw;
 window.palmGateway = {show};
-followTask();
-listen();
+signIn(sessionStorage.getItem(TOKEN_KEY) ?? "");

@@ -9,7 +9,17 @@ from importlib.resources import files
 
 from aiohttp import web
 
-SCRIPTS = ("page_dom.js", "page_charts.js", "page_journal.js", "page_task.js", "page_views.js", "page.js")
+SCRIPTS = (
+    "page_dom.js",
+    "page_charts.js",
+    "page_journal.js",
+    "page_task.js",
+    "page_views.js",
+    "page_aim.js",
+    "page_session.js",
+    "page_follow.js",
+    "page.js",
+)
 """The dashboard's scripts, which are concatenated and share one scope."""
 
 

@@ -6,6 +6,8 @@ const TASK_STATES = ["waiting", "running", "done", "failed"];
 const TASK_ROWS = 5;
 const MAX_PROGRESS_LENGTH = 100;
 const MAX_FOUND_TASKS = 1000;  // the limit of GET /tasks
+const SHOWN_AGE_S = 10;  // a large journal is read so rarely that its figures must give their age
+const journalAge = ({journal_age_s: ageS} = view.snapshot) => ageS >= SHOWN_AGE_S ? `; read ${duration(ageS)} ago` : "";
 const stateCell = state => h(`td.state.${STATE_CLASSES[state] ?? ""}`, state);
 const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
 
@@ -26,7 +28,7 @@ function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_n
     h("td.number.wide", number(job.sent)), countCell(job.delivered), countCell(job.failed, job.failed),
     h("td.number.wide", dateTime(job.created_at)), h("td.number.wide", dateTime(job.updated_at))));
   const columns = {state: "", job: "", read: "number.wide", delivered: "number", failed: "number", started: "number.wide", "last commit": "number.wide"};
-  return jobs.length && [heading("Named jobs", `${number(running)} of ${number(total)} running`),
+  return jobs.length && [heading("Named jobs", `${number(running)} of ${number(total)} running${journalAge()}`),
     table(columns, rows), showAll("named jobs", jobs, {total, command: "palm jobs"})];
 }
 
@@ -34,6 +36,8 @@ function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_n
 // one try, and would contradict the task's own count.
 const errorText = error => error.details === undefined ? (error.detail ?? error).replace(/, attempt \d+\)$/, ")")
   : `${error.server}.${error.function} answered ${error.status} ${error.kind}: ${error.text}`;
+
+const atStage = ({route, stage}) => stage && route.includes("->") ? `, at ${stage}` : "";
 
 const countsTries = error => /\(\d+ (of \d+ )?tries[);]/.test(errorText(error ?? ""));
 
@@ -45,13 +49,22 @@ const searchView = () => [h("form", {"data-key": "task search", role: "search"},
   h("input", {name: "function", placeholder: "function or task name", "aria-label": "function"}),
   h("select", {name: "state", "aria-label": "state"}, h("option", {value: ""}, "any state"), TASK_STATES.map(state => h("option", state))),
   h("button", "Find tasks")),
-  ...(view.foundTasks?.length === 0 ? [h("p.note", "No task matches.")] : taskTable("Found tasks", view.foundTasks ?? [])),
-  view.foundTasks?.length === MAX_FOUND_TASKS && h("p.note", `Only the latest ${number(MAX_FOUND_TASKS)} matches were read.`)];
+  shownTaskId() === null && view.search && foundTasksView(followed())];
+
+function foundTasksView({value, problem, readAt}) {
+  const tasks = value?.map(task => ({...task, is_cancelled: task.error?.error === "JobCancelled"}));
+  const ageS = readAt ? (Date.now() - readAt) / 1000 : 0;
+  return h(`div.${problem && tasks ? "stale" : ""}`, {"data-key": "found tasks"},
+    problem ? h("p.bad", {"data-key": "problem"}, `The search failed: ${problem}`) : !tasks && h("p.note", "Searching …"),
+    tasks?.length === 0 && h("p.note", "No task matches."), taskTable("Found tasks", tasks ?? []),
+    tasks?.length === MAX_FOUND_TASKS && h("p.note", `Only the latest ${number(MAX_FOUND_TASKS)} matches were read.`),
+    tasks && ageS >= SHOWN_AGE_S && h("p.note", `Read ${duration(ageS)} ago.`));
+}
 
 function errorGroupsView(groups, total, failed) {
   const grouped = sum(groups.map(group => group.tasks));
   const rows = visibleRows("task errors", groups, TASK_ROWS).map(group => h("tr",
-    h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest `, taskLink(group.latest))), countCell(group.tasks, true)));
+    h("td", group.error, h("span.note", ` · ${arrows(group.route)}${atStage(group)}, latest `, taskLink(group.latest))), countCell(group.tasks, true)));
   return groups.length ? [h("h3", "Errors of tasks", grouped < failed && h("span.note", ` for ${number(grouped)} of ${number(failed)} failed tasks`)),
     table({error: "", tasks: "number"}, rows), showAll("task errors", groups, {count: TASK_ROWS, total, command: "palm tasks errors"})] : [];
 }
@@ -69,7 +82,7 @@ const taskButton = task => task.state === "failed" ? actionButton("Replay", "rep
 
 function taskTable(key, tasks, total = tasks.length, command = "") {
   const rows = visibleRows(key, tasks, TASK_ROWS).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
-    h("td", taskLink(task.id), h("span.note", ` · ${task.name || arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
+    h("td", taskLink(task.id), h("span.note", ` · ${task.name || arrows(task.route)}${atStage(task)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
       task.attempts > 1 && !countsTries(task.error) && h("span.note", ` · attempt ${task.attempts}`),
       task.is_blocked && h("span.note", " · waits for other tasks"),
       task.state === "running" && task.progress !== null && h("p.note", JSON.stringify(task.progress).slice(0, MAX_PROGRESS_LENGTH)),
@@ -99,7 +112,7 @@ function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed =
     h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${schedule.task_name || arrows(schedule.route)}`),
       schedule.missing_function && h("p.note.bad", `No running instance has the function ${schedule.missing_function}.`)),
     h("td", h("code", schedule.cron), h("span.note", ` ${schedule.timezone}`)), h("td.number", dateTime(schedule.next_at))));
-  return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
+  return (counts.length || schedules.length) && [heading("Tasks", `finished tasks count until they expire${journalAge()}`), rows.length && table(columns, rows),
     ...(names.length ? [h("h3", "Django tasks"), table({task: "", ...STATE_COLUMNS}, nameRows), showAll("task names", names)] : []),
     ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
     ...retriesView(counts.flatMap(backlog => backlog.retries).sort((a, b) => b.tasks - a.tasks)),

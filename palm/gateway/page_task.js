@@ -14,10 +14,11 @@ function shownTaskId() {
   }
 }
 
-// `task` is undefined while it loads, and has only a `problem` if it could not be read.
-function taskView(id, task) {
-  const title = [h("p.note", h("a", {href: "#tasks"}, "← All tasks")), h("h2", `Task ${id}`)];
-  if (!task || task.problem) return [...title, h(task ? "p.bad" : "p.note", task?.problem ?? "Loading …")];
+// `task` is undefined while it loads, or if it could not be read. With a `problem`, it is out of date.
+function taskView(id, {value: task, problem}) {
+  const warning = problem || view.snapshot?.journal_error;
+  const title = [h("p.note", h("a", {href: "#tasks"}, "← All tasks")), h("h2", `Task ${id}`), warning && h("p.bad", {"data-key": "problem"}, warning)];
+  if (!task) return [...title, !warning && h("p.note", "Loading …")];
   const state = task.is_cancelled ? "cancelled" : task.state;
   const when = at => at && dateTime(at), block = text => text && h("pre", text);
   const fields = {
@@ -29,6 +30,7 @@ function taskView(id, task) {
     progress: task.progress !== null && block(JSON.stringify(task.progress)),
     name: task.name,
     route: arrows(task.route),
+    stage: task.stage !== task.route && task.stage,
     priority: task.priority && String(task.priority),
     key: task.key && `${task.key}${task.limit ? `, at most ${number(task.limit)} at once` : ""}`,
     enqueued: when(task.enqueued_at),

@@ -2,14 +2,17 @@
 
 const COLLAPSED_ROWS = 8;  // rows shown before "Show all"
 const ROLE_NAMES = {keeper: "leader", alone: "leader"};  // as in `palm ps`
-const view = {
-  snapshot: null, hour: {}, mayOperate: false,
+const CONNECTING = "connecting …";
+const emptyView = () => ({
+  snapshot: null, outage: CONNECTING, lastEventAt: null, hour: {}, hourReadAt: -Infinity, mayOperate: false, search: "", followed: {},
   expanded: new Set(), pending: new Set(), payloads: new Map(), cpu: new Map(),
-};
+});
+let view = emptyView();
 
 const functionName = stats => `${stats.server}.${stats.function || "*"}`;
 const heading = (title, note) => h("h2", `${title} `, h("span.note", note));
-const withCode = text => text.split("`").map((part, i) => i % 2 ? h("code", part) : part);
+// A backtick within the shell quotes of a command belongs to a name, and does not end the command.
+const withCode = text => text.split(/`((?:"'"|'[^']*'|[^`'])*)`/).map((part, i) => i % 2 ? h("code", part) : part);
 const table = (columns, rows) => h("table",
   h("thead", h("tr", Object.entries(columns).map(([name, classes]) => h(`th.${classes}`, {scope: "col"}, name)))), h("tbody", rows));
 const visibleRows = (key, items, count = COLLAPSED_ROWS) => view.expanded.has(key) ? items : items.slice(0, count);
@@ -25,8 +28,9 @@ function showAll(key, items, {count = COLLAPSED_ROWS, total = items.length, comm
     isPartial && (isExpanded || !canExpand) && h("span.note", withCode(`Showing ${share}.${command ? ` To see all, run \`${command}\`.` : ""}`)));
 }
 
+// The key keeps `patch` from reusing a focused or pressed button for another action or id.
 const actionButton = (label, action, id) => view.mayOperate &&
-  h("button", {"data-action": action, "data-id": id, disabled: view.pending.has(`${action} ${id}`)}, label);
+  h("button.action", {"data-key": `${action} ${id}`, "data-action": action, "data-id": id, disabled: view.pending.has(`${action} ${id}`)}, label);
 
 function problemsView({problems, problem_count: total, instances}) {
   if (!problems.length) return [h("div.problem", h("h2", "No problems"), h("p", instances.length
@@ -188,13 +192,30 @@ function navigationView({problem_count: problems, held_job_count: held, task_cou
     h("a", {href: `#${id}`, "data-key": id}, name, count && h("span.bad", ` ${number(count)}${state ? ` ${state}` : ""}`)));
 }
 
-function draw() {
-  const taskId = shownTaskId();
+function drawStatus(taskId) {
+  // A task's page can be current while the snapshot waits for a slow count.
+  const isJournalStale = taskId === null ? view.snapshot?.is_journal_stale : view.snapshot?.journal_error || followed().value && followed().problem;
+  const text = printable(view.outage || (isJournalStale ? "the journal's data is out of date" : "live"));
+  if (byId("live").textContent !== text) byId("live").textContent = text;
+  byId("live").className = text === "live" ? "on" : text === CONNECTING ? "" : "off";
+  byId("main").className = view.outage ? "stale" : "";
+  byId("task").classList.toggle("stale", Boolean(isJournalStale));
+  for (const id of ["tasks", "named-jobs", "dead-letters"]) byId(id).classList.toggle("stale", Boolean(view.snapshot?.is_journal_stale));
+}
+
+function drawSections(taskId) {
   document.body.classList.toggle("one-task", taskId !== null);
-  fill("task", taskId !== null && taskView(taskId, view.task));
+  fill("task", taskId !== null && taskView(taskId, followed()));
   if (!view.snapshot || document.hidden) return;
   byId("namespace").textContent = view.snapshot.namespace ?? "";
   for (const [id, render] of Object.entries(VIEWS)) fill(id, render(view.snapshot));
-  for (const id of ["tasks", "named-jobs"]) byId(id).classList.toggle("stale", Boolean(view.snapshot.is_journal_stale));
   fill("navigation", navigationView(view.snapshot));
+}
+
+function draw() {
+  const taskId = shownTaskId();
+  guardingAim(() => {
+    drawStatus(taskId);
+    if (!session.signal.aborted) drawSections(taskId);
+  });
 }

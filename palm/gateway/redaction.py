@@ -13,7 +13,7 @@ from aiohttp import web
 from palm.gateway.guard import granted_scopes
 from palm.gateway.tokens import Scope
 
-_ERROR_FIELDS = frozenset({"error", "detail", "text", "traceback", "evidence", "cause"})
+_ERROR_FIELDS = frozenset({"error", "journal_error", "detail", "text", "traceback", "evidence", "cause"})
 
 MAX_PROGRESS_DEPTH = 16
 
@@ -48,7 +48,10 @@ def redact(value: Any, field: str = "") -> Any:
     if field in ("progress", "details"):
         return _without_texts(value, MAX_PROGRESS_DEPTH)
     if isinstance(value, dict):
-        return {name: redact(item, name) for name, item in value.items()}
+        redacted = {name: redact(item, name) for name, item in value.items()}
+        if "is_calls" in value:  # a job, whose progress is PALM's own sentence with its counts
+            redacted["progress"] = value["progress"]
+        return redacted
     if isinstance(value, list):
         return [redact(item, field) for item in value]
     if isinstance(value, str) and field in _ERROR_FIELDS:

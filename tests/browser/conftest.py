@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,6 +10,8 @@ import pytest
 from playwright.sync_api import Browser, Page, sync_playwright
 
 from tests.support.tools import require
+
+Open = Callable[..., Page]
 
 OPTIONS = ["--no-sandbox", "--no-zygote", "--disable-gpu", "--disable-software-rasterizer", "--in-process-gpu"]
 """The sandbox does not work as root, and the pages are our own. The other options save helper processes."""
@@ -35,6 +37,29 @@ def tab(browser: Browser) -> Iterator[Page]:
     tab.on("dialog", lambda dialog: dialog.accept())
     yield tab
     tab.close()
+
+
+@pytest.fixture
+def opened(tab: Page) -> Iterator[Open]:
+    """Opens the page. The test fails if its script raised, or if it sent a request anywhere but to its gateway."""
+    wrong: list[str] = []
+    allowed = ["data:"]
+    listeners: dict[Any, Any] = {
+        "pageerror": lambda error: wrong.append(str(error)),
+        "request": lambda asked: None if asked.url.startswith(tuple(allowed)) else wrong.append(asked.url),
+    }
+
+    def open_(url: str, width: int = 1280, scheme: Any = "light") -> Page:
+        allowed.append(url)
+        tab.set_viewport_size({"width": width, "height": 720})
+        tab.emulate_media(color_scheme=scheme)
+        tab.goto(url)
+        return tab
+
+    with listening(tab, listeners):
+        yield open_
+        tab.goto("about:blank")  # or the page would keep updating itself
+    assert wrong == []
 
 
 @contextmanager

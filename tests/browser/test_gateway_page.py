@@ -10,14 +10,13 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
-from playwright.sync_api import Browser, Dialog, Page, Route, expect
+from playwright.sync_api import Browser, Dialog, Route, expect
 
 from palm import Client, Files
 from palm.core.message import FunctionCounts, Peer, Pong
@@ -31,7 +30,7 @@ from palm.runtime.client.observer import ClientView, Observation
 from palm.runtime.client.survey import InstanceStatus
 from palm.tasks.counts import Backlog
 from palm.wire.client_record import ClientRecord, JobRecord
-from tests.browser.conftest import listening
+from tests.browser.conftest import Open
 from tests.core.nodes import published
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx, plain_server
@@ -45,8 +44,6 @@ MARKUP = f"{EVIL}/#?"
 CLIENT = Path(__file__).parents[2] / "javascript"
 POST = "url => fetch(url, {method: 'POST', body: 'harbour'}).then(response => response.text())"
 TOKEN = "correct-horse"
-
-Open = Callable[..., Page]
 
 
 @pytest.fixture(scope="module")
@@ -66,29 +63,6 @@ def own(served: Served, tmp_path: Path) -> Iterator[Cluster]:
     made = Cluster(tmp_path, served.cluster.endpoint)
     yield made
     made.end()
-
-
-@pytest.fixture
-def opened(tab: Page) -> Iterator[Open]:
-    """Opens the page. The test fails if its script raised, or if it sent a request anywhere but to its gateway."""
-    wrong: list[str] = []
-    allowed = ["data:"]
-    listeners: dict[Any, Any] = {
-        "pageerror": lambda error: wrong.append(str(error)),
-        "request": lambda asked: None if asked.url.startswith(tuple(allowed)) else wrong.append(asked.url),
-    }
-
-    def open_(url: str, width: int = 1280, scheme: Any = "light") -> Page:
-        allowed.append(url)
-        tab.set_viewport_size({"width": width, "height": 720})
-        tab.emulate_media(color_scheme=scheme)
-        tab.goto(url)
-        return tab
-
-    with listening(tab, listeners):
-        yield open_
-        tab.goto("about:blank")  # or the page would keep updating itself
-    assert wrong == []
 
 
 def test_page_shows_a_busy_instance_live(opened: Open, served: Served) -> None:

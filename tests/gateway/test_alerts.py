@@ -9,9 +9,13 @@ from itertools import combinations
 
 import pytest
 
+from palm.core.ledger import Ledger
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.gateway.alerts import LOST_SERVER_ALERT_S, Alert, alerts
+from palm.gateway.job_problems import JobProblem
 from palm.gateway.journal_watch import JournalView
+from palm.named_jobs.jobs import JobInfo
+from palm.payloads.declared import StringForm
 from palm.ports.registry import StorageUsage
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import ClientView, Observation
@@ -25,6 +29,7 @@ from palm.wire.client_record import ClientRecord, JobRecord, RouteCounts
 from palm.wire.monitoring import FunctionDetails, InstanceReport
 from tests.core.nodes import published
 
+NIGHTLY = JobInfo("nightly", "stopped", "a.f", "", [], "", 0, 0, 1, "token", StringForm.OTHER, Ledger())
 UNREADABLE = "journal cannot be read"
 TITLES = {
     "failing": "a.f fails for|a.f failed recently|a.f keeps retrying",
@@ -47,6 +52,7 @@ TITLES = {
     "failed task": f"1 failed task|{UNREADABLE}",
     "awaited retries": f"await a retry|{UNREADABLE}",
     "overdue": f"still running|{UNREADABLE}",
+    "crashed job": f"named job nightly has crashed|{UNREADABLE}",
     "held key": f"blocking later ones|{UNREADABLE}",
 }
 """For each fault, the title of its own alert, and of those that may replace it."""
@@ -96,6 +102,7 @@ def alerts_for(faults: set[str], namespace: str = "palm") -> list[Alert]:
         oldest_waits_s={"a": 600 * ("long wait" in faults)},
         retries=[AwaitedRetries("a", "a.f", 2, True, "KeyError", "id", "awaited retries" in faults)],
         namespace=namespace,
+        job_problems=chosen({"crashed job": JobProblem(NIGHTLY, "crashed")}),
     )
     return alerts(observation, totals, jobs, int("dead letter" in faults), journal)
 
