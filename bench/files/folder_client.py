@@ -20,8 +20,6 @@ def jobs(etcd: str, function: str, source: dict[str, Any], sink: dict[str, Any],
             begin_s, begin_cpu_s = perf_counter(), process_time()
             with palm.Client(etcd, journal=f"{state}/journal.db") as client:
                 into = palm.Files(**sink)
-                run = client.run("job", palm.Files(**source), f"work.{function}", into=into, direct=direct)
-                for failure in run.failures():
-                    raise RuntimeError(f"a message has failed: {failure.error}")
+                client.run("job", palm.Files(**source), f"work.{function}", into=into, direct=direct)
             measured = perf_counter() - begin_s, process_time() - begin_cpu_s, peak_rss_kib(os.getpid())
         yield measured

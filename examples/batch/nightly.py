@@ -15,7 +15,8 @@ SAMPLES = str(Path(__file__).with_name("in"))
 
 
 def main(client: Client, files: str = SAMPLES) -> Ledger:
-    run = client.run("nightly", Files(files), ["parse.row", "enrich.euros"], into=Table("sales"))
+    # The samples have bad rows. By default, `run` raises at the end if any row has failed.
+    run = client.run("nightly", Files(files), ["parse.row", "enrich.euros"], into=Table("sales"), max_failures=None)
     for outcome in run.failures():
         print(f"failed: {outcome.payload.decode()}: {outcome.error}")
     return run.ledger

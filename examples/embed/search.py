@@ -15,7 +15,7 @@ from palm import Client, Files
 
 def embed_files(client, texts, vectors):
     source, sink = Files(texts, chunk=256), Files(f"{vectors}/{{id}}.parquet")
-    return client.run("embed", source, "meaning.embed", into=sink, direct=True)
+    return client.run("embed", source, "meaning.embed", into=sink, direct=True, max_failures=None)
 
 
 def search(client, vectors, question, count=3):

@@ -61,7 +61,7 @@ class Topic(Connector):
 
 
 def main(client):
-    run = client.run("orders", Queue(client), "orders.lines", into=[Lines(), Topic()])
+    run = client.run("orders", Queue(client), "orders.lines", into=[Lines(), Topic()], max_failures=None)
 
     valid = [order for order in range(COUNT) if order % 40 != 13]
     expected = [f"{order}.{line} {order}".encode() for order in valid for line in range(order % 3)]

@@ -106,7 +106,7 @@ class Paced:
 
 def main(client: Any) -> None:
     events = clicks(180)
-    run = client.run("clicks", Paced(events, 0.25), ROUTE)
+    run = client.run("clicks", Paced(events, 0.25), ROUTE, max_failures=None)
     expected = serial(events)
     assert observed(client, "clicks") == expected
     assert run.ledger.failed == len(expected["late"]) and run.ledger.delivered == len(events) - run.ledger.failed

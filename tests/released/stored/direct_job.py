@@ -20,6 +20,9 @@ from pathlib import Path
 
 import palm
 
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
+"""The options with which every release accepts failed rows."""
+
 ROWS, CUSTOMERS = 3000, 500
 SLOW_FROM = 1000
 """The first row that can be slow."""
@@ -107,4 +110,4 @@ if __name__ == "__main__":
     with palm.Client(etcd, journal=str(folder / "journal.db")) as client:
         sinks = [palm.Files(folder / output) for output in outputs]
         direct = "shipped" if flag("shipped").exists() else True
-        client.run("job", palm.Files(folder / "in/*.csv"), "shop.run", into=sinks, direct=direct)
+        client.run("job", palm.Files(folder / "in/*.csv"), "shop.run", into=sinks, direct=direct, **NO_LIMIT)

@@ -12,6 +12,9 @@ import pyarrow
 
 import palm
 
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
+"""The options with which every release accepts failed rows."""
+
 EARLY_ROWS, RAISING_ROW, REJECTED_ROW = 3000, 20_000, 30_000
 
 
@@ -33,4 +36,4 @@ if __name__ == "__main__":
     folder = Path(os.environ["JOB_FOLDER"])
     with palm.Client(etcd, journal=str(folder / "journal.db")) as client:
         source, sink = palm.Files(folder / "in.parquet"), palm.Files(folder / name / "{id}.parquet")
-        client.run(name, source, "tables.label", into=sink, direct=kind == "direct")
+        client.run(name, source, "tables.label", into=sink, direct=kind == "direct", **NO_LIMIT)

@@ -27,6 +27,9 @@ import pydantic
 import palm
 from palm.direct.worker import outputs
 
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
+"""The options with which every release accepts failed rows."""
+
 JOBS = 30
 FILE_ROWS = [1, 12, 12, 12, 12]
 outputs.BATCH_ROWS = 1  # so that the first file settles the schema, whatever the timing
@@ -214,7 +217,7 @@ class Job:
                 sinks.append(palm.Files(folder / "parts/{id}.parquet", partition_by=["c1"]))
         source = palm.Files(folder / f"in/*.{self.format}")
         try:
-            run = client.run(self.name, source, f"shop.{self.name}", into=sinks, direct=self.is_direct)
+            run = client.run(self.name, source, f"shop.{self.name}", into=sinks, direct=self.is_direct, **NO_LIMIT)
         except palm.errors.PalmError as error:
             return {"error": type(error).__name__}
         files = [*folder.glob("tables/*.parquet"), *folder.glob("parts/*/*.parquet")]

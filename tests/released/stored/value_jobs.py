@@ -15,6 +15,9 @@ import palm
 from palm.connectors.files.sink import file_sink
 from palm.named_jobs.connector import Output
 
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
+"""The options with which every release accepts failed rows."""
+
 
 @dataclass
 class Item:
@@ -52,7 +55,7 @@ def run_job(client: palm.Client, job: dict, write=file_sink.FileSink.write) -> N
     sink_class = Wrapper if job.get("is_wrapped") else palm.Files
     sink = sink_class(folder / "out" / job["path"], **job.get("sink", {}))
     with suppress(Stopped):
-        client.run(folder.name, source, f"values.{job['function']}", into=sink)
+        client.run(folder.name, source, f"values.{job['function']}", into=sink, **NO_LIMIT)
         assert "stop_after" not in job, job
 
 
