@@ -184,7 +184,7 @@ def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[Enqueu
         priority=int(task.priority),
         keep=backend._keep,
         **options,
-    )
+    )._replace(enqueuers=None)  # the id is random
     new = new_task(id, call.encode(), request.queue, MAX_PAYLOAD_BYTES)
     return request, new if request.unique is None else new._replace(identity=call.identity())
 

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from palm.core.route import Route, Stage, parse_route
+from palm.core.route import Stage, parse_route
 from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
@@ -29,6 +29,7 @@ from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
 from palm.tasks import explanations, workers
+from palm.tasks.insertion import TaskIdInUse
 from palm.tasks.records import TaskInfo
 from palm.tasks.requests import check_id
 from palm.tasks.resuming import risks_of
@@ -44,7 +45,7 @@ MAX_PREVIEW_BYTES = 10_000
 REGISTRY_TIMEOUT_S = 3.0
 """How long the dashboard's Replay button waits to learn whether a function is `at_most_once`."""
 
-NO_JOURNAL = "the gateway was started without --journal, so the task is in a file that servers do not read by default"
+NEW_ID_ADVICE = "use a new id or Idempotency-Key"
 
 
 class TaskRoutes:
@@ -99,36 +100,30 @@ class TaskRoutes:
             with self._drain.interruptible():
                 await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
-            task = await self._client.enqueue(route, payload, id=id, **options)
-            warning = ""
-            if id == task.id or options["unique"] is not None:
-                warning = await self._check_repeat(task.id, parse_route(route), payload, options)
-        body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
-        return _accepted(request, body, warning)
+            try:
+                task = await self._client.enqueue(route, payload, id=id, **options)
+            except TaskIdInUse:  # its text names the other route, which the token may have no right to know
+                text = f"the id {id!r:.200} belongs to a task for another route: {NEW_ID_ADVICE}"
+                raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text) from None
+            warning = await self._check_repeat(task.id, payload, options) if id == task.id else ""
+        return _accepted(request, {"id": task.id}, warning)
 
-    async def _check_repeat(self, id: str, route: Route, payload: bytes, options: Mapping[str, Any]) -> str:
-        """Compare a request with the task that stands for it. Refuses another route, and returns a warning for another
-        payload or other forwarded headers.
-        """
+    async def _check_repeat(self, id: str, payload: bytes, options: Mapping[str, Any]) -> str:
+        """Return a warning if the task with a request's id has another payload or other forwarded headers."""
         try:
             stored = await self._client.use_tasks(lambda table: table.request(id))
         except NoSuchTask:  # it has already expired
             return ""
-        advice, warnings = "use a new id or Idempotency-Key", []
-        if stored.route != route:
-            text = f"the id {id!r:.200} belongs to a task for another route: {advice}"
-            raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
+        warnings = []
         if stored.payload != payload:
             warnings.append(
-                f"ignored this payload, because the id {id!a:.200} belongs to a task with another: {advice}"
+                f"ignored this payload, because the id {id!a:.200} belongs to a task with another: {NEW_ID_ADVICE}"
             )
-        headers = options["headers"] or {}
-        if options["unique"] is None:  # a client that repeats an id need not repeat the headers
-            headers = {**stored.headers, **headers}
+        headers = {**stored.headers, **(options["headers"] or {})}  # a client need not repeat the headers
         if names := self._client.forwarded.differing(headers, stored.headers):
             warnings.append(
                 f"the task {id!a:.200} exists with another value of {', '.join(names)}, and keeps it: "
-                "make that value part of the id or of unique"
+                "make that value part of the id"
             )
         return "; ".join(warnings)
 

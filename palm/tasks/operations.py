@@ -30,7 +30,7 @@ from palm.tasks import explanations, workers
 from palm.tasks.checks import checked_tasks
 from palm.tasks.notices import FINISHED_CHANNEL
 from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, TaskOptions, in_chunks, request_for
-from palm.tasks.schedules import Schedule, Schedules, check_schedule_name, timezone_name
+from palm.tasks.schedules import Schedule, Schedules, Timetable, check_schedule_name, timetable_of, timezone_name
 from palm.tasks.stored_tasks import StoredTask
 from palm.tasks.table import TaskTable, server_of
 
@@ -62,9 +62,11 @@ class TaskOperations:
         self._is_async = is_async
         self._threads = 0
         self._answered_at = 0.0
-        self._has_listened = self._has_warned = False
+        self._has_listened = False
         self._waiting_for_thread: deque[Wake] = deque()
-        self._unnamed_schedules: dict[str, tuple[str, str, str]] = {}
+        self._unnamed_schedules: dict[str, Timetable] = {}
+        self._being_stored: list[str] = []
+        """The names of the unnamed schedules whose `every` has not returned."""
         self.has_tables = False
         """Whether this client has made sure that the journal's tables exist."""
 
@@ -127,7 +129,7 @@ class TaskOperations:
         names, returns = resolve(route, None)
         request = request_for(names, **options)
         pairs = zip(repeat(None), payloads) if ids is None else _zip_ids(ids, payloads)
-        self._warn_if_no_journal()
+        self._require_journal()
         chunks = in_chunks(checked_tasks(route, request.queue, pairs, self._core.max_payload_bytes))
         if isinstance(payloads, Sequence):  # already in memory, so reject a bad payload before anything is committed
             chunks = iter(list(chunks))
@@ -153,24 +155,42 @@ class TaskOperations:
             raise BadRequest(f"overlap is {overlap!r:.80}; it must be True or False")
         request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
         [task] = checked_tasks(route, request.queue, [(None, payload)], self._core.max_payload_bytes)
-        self._warn_if_no_journal()
-        is_unnamed = name is None
-        if name is None:  # from the cut text, so that the names of stored schedules stay the same
-            name = route_text(request.queue.route).replace(" -> ", ",")
-            name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
-        name = check_schedule_name(name)
-        schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task, overlap), wake)
-        if is_unnamed:
-            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone, schedule.route)
-            if before not in (None, (cron, zone, schedule.route)) and self._core.world.warn is not None:
-                self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
-        return schedule
+        self._require_journal()
 
-    def _warn_if_no_journal(self) -> None:
-        core = self._core
-        if not (core.journal_url or self._has_warned) and core.journal.url.startswith("sqlite:") and core.world.warn:
-            self._has_warned = True
-            core.world.warn(no_journal_message(core.journal))
+        def put(name: str) -> Steps[Schedule]:
+            return self.run(
+                partial(self.schedules.put, check_schedule_name(name), cron, zone, request, task, overlap), wake
+            )
+
+        if name is not None:
+            return (yield from put(name))
+        # The name comes from the cut text, so that the names of stored schedules stay the same.
+        name = route_text(request.queue.route).replace(" -> ", ",")
+        name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
+        yield from self._reserve_name(name, timetable_of(cron, zone, request.queue.text), wake)
+        self._being_stored.append(name)
+        try:
+            return (yield from put(name))
+        finally:
+            self._being_stored.remove(name)
+
+    def _reserve_name(self, name: str, wanted: Timetable, wake: Wake) -> Steps[None]:
+        """Raise BadRequest if an unnamed schedule would replace a different one that this client has stored."""
+        other = self._unnamed_schedules.setdefault(name, wanted)
+        if other != wanted and name not in self._being_stored:  # it may have been deleted, or its commit have failed
+            stored = [one for one in (yield from self.run(self.schedules.all, wake)) if one.name == name]
+            other = timetable_of(stored[0].cron, stored[0].timezone, stored[0].route) if stored else wanted
+        if other != wanted:
+            raise BadRequest(
+                f"the schedule {name!r} is already stored with {other.cron!r} in {other.timezone}: to keep both, give "
+                "each a name, or to replace it, pass that as name="
+            )
+        self._unnamed_schedules[name] = wanted
+
+    def _require_journal(self) -> None:
+        """Refuse to use the default file, which workers do not read. A simulation has a journal of its own."""
+        if not self._core.journal_url and self._core.journal.url.startswith("sqlite:"):
+            raise BadRequest(no_journal_message(self._core.journal))
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
@@ -238,10 +258,10 @@ class TaskOperations:
                 unsubscribe()
 
 
-def no_journal_message(journal: Journal) -> str:
+def no_journal_message(default: Journal) -> str:
     return (
-        f"no journal is configured, so tasks go to {journal.url}, which servers do not read by default: "
-        "give the sender and `palm run` the same journal, with journal=, --journal or PALM_JOURNAL"
+        f"no journal is configured, and workers do not read the default file {default.url}: give the sender and "
+        "`palm run` the same journal, with PALM_JOURNAL, --journal or Client(journal=), such as sqlite:///tasks.db"
     )
 
 

@@ -22,11 +22,12 @@ from palm.messaging.payloads import encoded_payload
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect
+from palm.tasks.enqueuers import Enqueuers, current_enqueuers
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
 from palm.tasks.records import Queue, queue_for
 from palm.tasks.states import IS_PAST_KEEP
-from palm.wire.metadata import encode_metadata
+from palm.wire.metadata import encode_metadata, headers_without_tracing
 
 KEEP_S = 7 * 86_400.0
 
@@ -109,6 +110,8 @@ class EnqueueOptions(NamedTuple):
     limit: int | None = None
     unique: str | None = None
     when: When = "done"
+    enqueuers: Enqueuers | None = None
+    """The tasks that are making the request. None means that PALM has chosen the ids, so they need no check."""
 
     @property
     def can_absorb(self) -> bool:
@@ -116,15 +119,19 @@ class EnqueueOptions(NamedTuple):
         may_never_start = (self.expires_s, self.expires_at, self.after_ids) != (None, None, None)
         return self.unique is not None and not may_never_start
 
-    def unique_key(self, task: NewTask) -> str:
-        """Return a digest of the `unique` value, the route and the payload."""
+    def unique_key(self, task: NewTask, headers: Sequence[tuple[str, str]]) -> str:
+        """Return a digest of the `unique` value, the route, the headers and the payload."""
         # The string "7" has the same bytes as the number 7, but a function that takes both can tell them apart.
         resembles_json = task.form == StringForm.TEXT and _may_be_json(task.payload)
         # A function that takes `str` gets a UUID without its quotes, but the same bytes from the gateway with them.
         form = task.form if resembles_json or task.form == StringForm.QUOTED else StringForm.OTHER
-        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text, form]).encode())
+        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text, form, *headers]).encode())
         digest.update(task.payload if task.identity is None else task.identity)
         return digest.hexdigest()
+
+    @property
+    def is_from_task(self) -> bool:
+        return self.enqueuers is not None and bool(self.enqueuers.ids)
 
     @property
     def is_blocked(self) -> bool:
@@ -143,7 +150,10 @@ class EnqueueOptions(NamedTuple):
         due_at, queue, is_blocked = self.at or now + self.delay_s, self.queue, self.is_blocked
         start_by = self.expires_at if self.expires_s is None else now + self.expires_s
         # A task without a delay is ready, so that it starts at once even if the dispatcher's clock is behind.
-        is_delayed = due_at > now
+        is_delayed, has_given_ids = due_at > now, any(task.id for task in tasks)
+        metadata = self.metadata
+        if has_given_ids and self.enqueuers is not None:
+            metadata += encode_metadata(origin=self.enqueuers.signature)
         columns: dict[str, object] = {
             "namespace": namespace,
             "server": queue.server,
@@ -151,13 +161,13 @@ class EnqueueOptions(NamedTuple):
             "state": "scheduled" if is_delayed or is_blocked else "ready",
             "keep_s": self.keep_s,
             "enqueued_at": now,
-            "metadata": self.metadata,
+            "metadata": metadata,
         }
         if start_by is not None:
             columns["start_by"] = start_by
         # A dispatcher checks a whole key through any of its tasks, and flagging 100,000 would hold up other keys.
         # A task with a given id may exist already, and so cannot stand for the others.
-        flags_first = self.key is not None and self.after_ids is None and not any(task.id for task in tasks)
+        flags_first = self.key is not None and self.after_ids is None and not has_given_ids
         if is_blocked:
             columns |= {"key": self.key, "not_before": due_at if is_delayed else None}
             if self.when == "done":
@@ -174,6 +184,7 @@ class EnqueueOptions(NamedTuple):
         ids, reused, values = [], [], [*columns.values()]
         has_names = queue.server.startswith("django") and is_django_route(queue.text)
         can_absorb = self.can_absorb
+        headers = headers_without_tracing(self.metadata) if can_absorb else []
         for index, (id, form, payload, _) in enumerate(tasks):
             if id:
                 reused.append((namespace, id, now))
@@ -182,7 +193,7 @@ class EnqueueOptions(NamedTuple):
             if has_names:
                 values.append(task_name(queue.text, payload))
             if can_absorb:
-                values.append(self.unique_key(tasks[index]))
+                values.append(self.unique_key(tasks[index], headers))
             if flags_first:
                 values.append(int(index == 0))
         if dialect == "postgresql":
@@ -292,6 +303,7 @@ def request_for(
         None if limit is None else check_limit(limit),
         None if unique is None else check_id(unique, "unique value"),
         when,
+        current_enqueuers(),
     )
 
 

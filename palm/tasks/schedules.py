@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from math import inf
-from typing import Collection, Iterable, Iterator, Mapping
+from typing import Collection, Iterable, Iterator, Mapping, NamedTuple
 
 from palm.core.pickling import accept_older_pickles
 from palm.core.route import Route
@@ -100,6 +100,14 @@ class Schedule:
         return _task_id(self.name, self.next_at)
 
 
+class Timetable(NamedTuple):
+    """The times and the route of a schedule, in a form that can be compared."""
+
+    cron: str
+    timezone: str
+    route: str
+
+
 class Schedules:
     """The schedules of one namespace. Every method blocks, and raises JournalError if the journal fails."""
 
@@ -179,6 +187,12 @@ def put_schedule(
     [(next_at,)] = tx.execute("SELECT next_at FROM palm_schedules WHERE namespace = ? AND name = ?", [namespace, name])
     tx.notify(work_channel(namespace, queue.server))
     return Schedule(name, cron, timezone, queue.text, next_at, overlap, task_name(queue.text, task.payload))
+
+
+def timetable_of(cron: str, timezone: str, route: str) -> Timetable:
+    """Return a schedule's timetable. Raises BadRequest if the expression or the time zone is invalid."""
+    next_firing(cron, timezone, time.time())
+    return Timetable(" ".join(_NICKNAMES.get(cron.strip(), cron).upper().split()), timezone, route)
 
 
 def check_schedule_name(name: TaskId) -> str:

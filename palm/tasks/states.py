@@ -30,11 +30,25 @@ FINAL_STATES = tuple(name for name, state in STATES.items() if state.is_final)
 IS_FINISHED = f"state IN {FINAL_STATES}"
 """The SQL condition for a finished task."""
 
-IS_NOT_NEEDED = (
-    "NOT EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent = palm_tasks.number "
-    "AND (SELECT finished_at FROM palm_tasks AS child WHERE child.number = edge.task) IS NULL)"
-)
-"""The SQL condition for a task that no unfinished task has in its `after=`."""
+
+def is_not_needed(is_enqueuer_stored: str = "enqueuer.due_at <> 0") -> str:
+    """Return the SQL condition for a task that no other task keeps.
+
+    An unfinished task keeps those in its `after=`. A task also keeps its steps (see `palm.tasks.enqueuers`) while it is
+    unfinished, or can be replayed and meets the condition `is_enqueuer_stored`.
+    """
+    edges = "NOT EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent ="
+    can_be_replayed = f"state <> 'done' AND COALESCE(replay_from, '') <> 'nowhere' AND ({is_enqueuer_stored})"
+    return (
+        f"({edges} palm_tasks.number "
+        "AND (SELECT finished_at FROM palm_tasks AS child WHERE child.number = edge.task) IS NULL) "
+        f"AND {edges} -palm_tasks.number AND edge.task <> palm_tasks.number AND (SELECT finished_at IS NULL "
+        f"OR ({can_be_replayed}) FROM palm_tasks AS enqueuer WHERE enqueuer.number = edge.task)))"
+    )
+
+
+IS_NOT_NEEDED = is_not_needed()
+"""The SQL condition for a task that no other task keeps. A failed enqueuer counts until its row is deleted."""
 
 IS_PAST_KEEP = f"({IS_FINISHED} AND due_at <= ? AND (due_at = 0 OR {IS_NOT_NEEDED}))"
 """The SQL condition for a task that counts as deleted. Its parameter is the current time. The row of a task that was

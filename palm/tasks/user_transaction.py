@@ -6,13 +6,16 @@ unchanged, so that the application can handle them, for example by retrying its 
 
 from __future__ import annotations
 
-from typing import Any, Iterator, Mapping, Sequence
+from typing import Any, Generator, Iterator, Mapping, Sequence
 
 from palm.errors import BadRequest
 from palm.journal.replication import AWAIT_STANDBYS, checking_commits
+from palm.ports.journal import Row
 from palm.tasks.insertion import Insertion
 from palm.tasks.operations import PreparedTasks, TaskOperations
-from palm.tasks.requests import Statement
+
+_Step = tuple[str, Sequence[Sequence[Any]], list[Row] | None]
+"""An SQL statement, its rows of parameters and, for a query, the list that receives its result."""
 
 
 def create_tables(operations: TaskOperations) -> None:
@@ -34,13 +37,12 @@ def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
         _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor,
         checking_commits(prepared.connection, operations.table.journal.url),  # it may be in autocommit mode
     ):
-        for insertion in _insertions(operations, prepared):
-            found = []
-            if insertion.can_be_absorbed:
-                cursor.execute(*_lookup(insertion))
-                found = cursor.fetchall()
-            for sql, rows in _statements(insertion, found, ids):
+        for sql, rows, found in _statements(operations, prepared, cursor, ids):
+            if found is None:
                 cursor.executemany(sql, rows)
+            else:
+                cursor.execute(sql, *rows)
+                found += map(_as_tuple, cursor.fetchall())
     return ids
 
 
@@ -48,13 +50,12 @@ async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[
     ids: list[str] = []
     async with _cursor(prepared.connection, "__aenter__", "a psycopg.AsyncConnection") as cursor:
         with checking_commits(prepared.connection, operations.table.journal.url):
-            for insertion in _insertions(operations, prepared):
-                found = []
-                if insertion.can_be_absorbed:
-                    await cursor.execute(*_lookup(insertion))
-                    found = await cursor.fetchall()
-                for sql, rows in _statements(insertion, found, ids):
+            for sql, rows, found in _statements(operations, prepared, cursor, ids):
+                if found is None:
                     await cursor.executemany(sql, rows)
+                else:
+                    await cursor.execute(sql, *rows)
+                    found += map(_as_tuple, await cursor.fetchall())
     return ids
 
 
@@ -68,23 +69,30 @@ def _cursor(connection: Any, method: str, expected: str) -> Any:
     return cursor
 
 
-def _insertions(operations: TaskOperations, prepared: PreparedTasks) -> Iterator[Insertion]:
-    for chunk in prepared.chunks:
-        yield Insertion("postgresql", operations.table.namespace, prepared.request, chunk, is_callers=True)
-
-
-def _lookup(insertion: Insertion) -> tuple[str, list[Any]]:
-    sql, values = insertion.lookup()
-    return sql.replace("?", "%s"), values
-
-
-def _statements(insertion: Insertion, found: Sequence[Any], ids: list[str]) -> Iterator[Statement]:
+def _statements(operations: TaskOperations, prepared: PreparedTasks, cursor: Any, ids: list[str]) -> Iterator[_Step]:
     """Yield the statements that add the tasks, and append the ids of the tasks to `ids`."""
-    # The application's connection may make its rows dicts.
-    added, statements = insertion.statements(
-        [tuple(row.values() if isinstance(row, Mapping) else row) for row in found]
-    )
-    ids += added
-    yield from ((sql.replace("?", "%s"), rows) for sql, rows in statements)
-    if insertion.may_add_nothing:
-        yield AWAIT_STANDBYS, [()]
+    for chunk in prepared.chunks:
+        insertion = Insertion("postgresql", operations.table.namespace, prepared.request, chunk, is_callers=True)
+        if insertion.given_ids and len(chunk) > 1:  # the application may commit in spite of the error
+            insertion.check_ids((yield from _query(*insertion.id_lookup())))
+        found = (yield from _query(*insertion.lookup())) if insertion.can_be_absorbed else []
+        added, statements = insertion.statements(found)
+        ids += added
+        yield from ((sql.replace("?", "%s"), rows, None) for sql, rows in statements)
+        # Unless the insert was the last statement, the count of rows says nothing about it.
+        is_added = len(chunk) == 1 and not (found or prepared.request.is_from_task) and cursor.rowcount == 1
+        if insertion.given_ids and not is_added:
+            insertion.check_ids((yield from _query(*insertion.id_lookup())))
+        if insertion.may_add_nothing:
+            yield AWAIT_STANDBYS, [()], None
+
+
+def _query(sql: str, values: Sequence[Any]) -> Generator[_Step, None, list[Row]]:
+    found: list[Row] = []
+    yield sql.replace("?", "%s"), [values], found
+    return found
+
+
+def _as_tuple(row: Any) -> Row:
+    """Convert a row, which the application's connection may have made a dict."""
+    return tuple(row.values() if isinstance(row, Mapping) else row)

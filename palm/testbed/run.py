@@ -221,7 +221,7 @@ async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> Hi
         left_open = still_open if left_open else []
     if not journal_url and (users := sorted(testbed.collector.journal_users)):
         testbed.notes.append(
-            f"any tasks that {', '.join(users)} enqueued have not run, because world.env has no {JOURNAL}: "
+            f"{', '.join(users)} could not enqueue any tasks, because world.env has no {JOURNAL}: "
             'set it, for example to "sqlite:///{folder}/journal.db"'
         )
     testbed.raise_if_failed()

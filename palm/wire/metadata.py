@@ -51,6 +51,13 @@ FINISHES = MetadataMessage(finishes=True).SerializeToString()
 TRACE_HEADERS = ("baggage", "tracestate", "traceparent")
 """The W3C tracing headers, in the order in which they are dropped if a message's headers exceed the limits."""
 
+_TRACING_HEADER = re.compile(
+    r"traceparent|tracestate|baggage|b3|uber-trace-id|x-amzn-trace-id|x-cloud-trace-context|sentry-trace"
+    r"|(x-b3|uberctx|ot-tracer|ot-baggage|x-datadog)-.+",
+    re.IGNORECASE,
+)
+"""The headers of W3C Trace Context, of OpenTelemetry's other propagators, and of the common tracing services."""
+
 # Only later versions may have more fields. A comma means that the values of a repeated header were joined.
 _TRACEPARENT = re.compile(
     r"(?:(00)|(?!ff|00)[0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?(1)|(?:-[^,]*)?)"
@@ -278,6 +285,12 @@ def trace_in(headers: Mapping[str, str]) -> bytes:
     """
     match = _TRACEPARENT.fullmatch(headers.get("traceparent", "").strip())
     return bytes.fromhex(match[2]) if match else b""
+
+
+def headers_without_tracing(raw: bytes) -> list[tuple[str, str]]:
+    """Return the names and values of the headers in encoded metadata, sorted, except those that carry a trace."""
+    headers = decode_metadata(raw).headers
+    return sorted((name, value) for name, value in headers.items() if not _TRACING_HEADER.fullmatch(name))
 
 
 def metadata_of(batch: Batch, index: int) -> Metadata:

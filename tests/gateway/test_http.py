@@ -302,7 +302,7 @@ def test_gateway_without_a_registry_is_healthy_but_not_ready() -> None:
         asyncio.run(run(gateway(made)))
 
 
-def test_sender_of_a_task_is_warned_if_the_gateway_has_no_journal(served: Served) -> None:
-    accepted = httpx.post(f"{served.url}/enqueue/nobody.home", timeout=60, trust_env=False)
-    assert accepted.status_code == 202 and "--journal" in accepted.json()["warning"]
-    assert httpx.delete(served.url + accepted.json()["url"], timeout=60, trust_env=False).status_code == 204
+def test_gateway_without_a_journal_refuses_tasks_and_schedules(served: Served) -> None:
+    with httpx.Client(base_url=served.url, timeout=60, trust_env=False) as http:
+        for answer in http.post("/enqueue/nobody.home"), http.put("/schedules/x?cron=@daily&route=nobody.home"):
+            assert answer.status_code == 400 and "--journal" in answer.json()["detail"]

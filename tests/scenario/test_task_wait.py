@@ -221,4 +221,4 @@ def test_real_run_without_a_journal_says_that_no_task_has_run(tmp_path, monkeypa
     with cheap_processes():
         result = run_real(load(file), str(file), 1, command=COMMAND)
     [note] = result.notes
-    assert finished(result) == [] and note.startswith("any tasks that shop enqueued have not run")
+    assert finished(result) == [] and note.startswith("shop could not enqueue any tasks")

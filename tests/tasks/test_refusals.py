@@ -93,14 +93,19 @@ def test_route_of_names_that_continues_after_a_none_stage_fails_without_running(
         assert [task.result() for task in filtered] == [None, None]
 
 
-def test_sender_without_a_journal_is_warned_once(tmp_path: Path, monkeypatch, caplog, capsys) -> None:
+def test_sender_without_a_journal_is_refused(tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.delenv("PALM_JOURNAL", raising=False)
+    advice = "no journal is configured.*PALM_JOURNAL, --journal or Client"
     with closing(palm.Client()) as client:
-        client.enqueue_many("shop.ship", [1, 2])
-        client.enqueue("shop.ship", 3)
-    assert caplog.text.count("no journal is configured") == 1
-    assert main(["tasks", "enqueue", "shop.ship", "4"]) == 0 and "no journal is configured" in capsys.readouterr().err
+        for method, *arguments in [
+            (client.enqueue, "shop.ship", 3),
+            (client.enqueue_many, "shop.ship", [1, 2]),
+            (client.every, "@daily", "shop.ship"),
+        ]:
+            with pytest.raises(BadRequest, match=advice):
+                method(*arguments)
+    assert not list(tmp_path.rglob("journal*"))
 
 
 @in_loop

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import datetime
 from itertools import product
 from zoneinfo import ZoneInfo
@@ -104,7 +105,7 @@ def test_missed_firings_are_made_up_for_by_one_task() -> None:
 
 def test_schedule_is_replaced_by_name_and_distinguished_by_payload(sim: Simulation) -> None:
     client = sim.client()
-    client.every("@yearly", "mail.send", "ann")
+    sim.client().every("@yearly", "mail.send", "ann")
     client.every("*/10 * * * * *", "mail.send", "ann")
     client.every("*/15 * * * * *", "mail.send", "bob", keep=1)
     sim.run(28)
@@ -112,29 +113,37 @@ def test_schedule_is_replaced_by_name_and_distinguished_by_payload(sim: Simulati
     assert len(client.tasks()) == 2
 
 
-def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) -> None:
-    client, warnings = sim.client(), list[str]()
-    client._core.world.warn = warnings.append
-    with pytest.raises(BadRequest):
+def test_unnamed_schedule_does_not_replace_one_that_its_client_has_stored(sim: Simulation) -> None:
+    client = sim.client()
+    with pytest.raises(BadRequest, match="not a valid cron"):
         client.every("61 * * * *", "mail.clean")
-    client.every("@daily", "mail.clean")
-    with pytest.raises(BadRequest):
-        client.every("@hourly", "mail.clean", timezone="Madrid")
-    assert warnings == []
-    client.every("@hourly", "mail.clean")
-    assert warnings == ["the schedule 'mail.clean' is replaced by '@hourly': to keep both, give each a name"]
+    client.every("0 0  * * *", "mail.clean")
+    stored = client.every("@daily", "mail.clean")
+    for cron, zone in ("@hourly", "UTC"), ("@daily", "Europe/Madrid"):
+        with pytest.raises(BadRequest, match="give each a name"):
+            client.every(cron, "mail.clean", timezone=zone)
+    assert client.schedules() == [stored]
+    client.unschedule(stored.name)
+    assert client.every("@hourly", "mail.clean").cron == "@hourly"
+    assert client.every("@weekly", "mail.clean", name=stored.name).cron == "@weekly"
 
 
-def test_long_routes_are_reported_whole_and_warn_if_they_share_a_default_name(sim: Simulation) -> None:
-    client, warnings = sim.client(), list[str]()
-    client._core.world.warn = warnings.append
-    route = ["mail.clean"] * 30
+def test_one_of_two_concurrent_unnamed_schedules_is_refused(tmp_path) -> None:
+    async def store_both() -> list[object]:
+        async with palm.AsyncClient(journal=tmp_path / "journal.db") as client:
+            calls = [client.every(cron, "mail.clean") for cron in ("@daily", "@hourly")]
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    assert list(map(type, asyncio.run(store_both()))) == [palm.Schedule, BadRequest]
+
+
+def test_long_routes_are_reported_whole_and_refused_if_they_share_a_default_name(sim: Simulation) -> None:
+    client, route = sim.client(), ["mail.clean"] * 30
     client.every("@daily", [*route, "mail.send"])
     client.every("@daily", [*route, "mail.send"])
-    assert warnings == []
-    client.every("@daily", [*route, "archive.store"])
-    assert len(warnings) == 1 and "give each a name" in warnings[0]
-    assert [one.route for one in client.schedules()] == [" -> ".join([*route, "archive.store"])]
+    with pytest.raises(BadRequest, match="give each a name"):
+        client.every("@daily", [*route, "archive.store"])
+    assert [one.route for one in client.schedules()] == [" -> ".join([*route, "mail.send"])]
     assert client.enqueue(route, b"", delay=60).info().route == " -> ".join(route)
 
 

@@ -20,6 +20,7 @@ from palm.journal.urls import open_journal
 from palm.tasks import blocking
 from palm.tasks.dispatch.claims import Claims
 from palm.tasks.records import Lane, queue_for
+from palm.tasks.requests import EnqueueOptions
 from palm.tasks.transaction import task_transaction
 from palm.testing import Simulation, simulate
 from tests.tasks.steps import started
@@ -197,3 +198,30 @@ def test_async_client_holds_a_task_in_its_transaction(client: palm.Client, postg
     waiting = enqueue(client)
     asyncio.run(main())
     assert claim(postgres_url) == [waiting]
+
+
+HEADER_SETS = [{}, {"tenant": "a"}, {"tenant": "b"}, {"tenant": ""}, {"tenant": "a", "user": "ann"}]
+TRACING = [{}, {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "baggage": "a=1"}, {"X-B3-SpanId": "7", "b3": "8"}]
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_tasks_absorb_each_other_if_their_headers_differ_only_in_tracing(client, postgres_url, in_transaction) -> None:
+    with psycopg.connect(postgres_url, row_factory=dict_row) as connection:
+        options = {"connection": connection} if in_transaction else {}
+        rounds = [
+            [enqueue(client, headers=dict(order(headers.items())) | tracing, **options) for headers in HEADER_SETS]
+            for tracing, order in zip(TRACING, [list, reversed, list], strict=True)
+        ]
+    assert rounds == [rounds[0]] * 3 and len(set(rounds[0])) == len(HEADER_SETS)
+
+
+@pytest.mark.parametrize("stored", HEADER_SETS)
+def test_task_whose_key_omits_its_headers_absorbs_only_the_same_headers(stored, tmp_path, monkeypatch) -> None:
+    """Release 0.16.0 stores such keys."""
+    unique_key = EnqueueOptions.unique_key
+    with palm.Client(journal=tmp_path / "journal.db") as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(EnqueueOptions, "unique_key", lambda request, task, headers: unique_key(request, task, []))
+            old = enqueue(client, headers=stored)
+        absorbed = [headers for headers in reversed(HEADER_SETS) if enqueue(client, headers=headers) == old]
+    assert absorbed == [stored]

@@ -20,6 +20,8 @@ class NestedCalls:
         """How many calls of an abandoned generator were refused, apart from clean-up."""
         self.reader_left_at: int | None = None
         """The time (ns) at which a generator's call first noticed that the reader of its stream had left."""
+        self.enqueued_routes: dict[int, dict[str, str]] = {}
+        """For each try of a task's function, the route of each id that it has enqueued."""
         self._pending: dict[object, Route] = {}
         self._ran: set[Stage] = set()
         self._has_deeper_run = False

@@ -12,7 +12,7 @@ from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.snoozes import Snoozes
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
-from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED, IS_SNOOZED
+from palm.tasks.states import FINAL_STATES, IS_SNOOZED, is_not_needed
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 
 MAX_DELETED_TASKS = 500
@@ -25,6 +25,12 @@ SNOOZED_POLL_S = 0.5
 """How often to look whether the tasks ahead of a snoozed one are gone. No notice says that another has claimed them."""
 
 _OF_SERVER = "FROM palm_tasks WHERE namespace = ? AND server = ?"
+
+_IS_NOT_NEEDED = is_not_needed(
+    "enqueuer.due_at > ? OR EXISTS (SELECT 1 FROM palm_task_parents "
+    "WHERE parent IN (enqueuer.number, -enqueuer.number) AND task <> enqueuer.number)"
+)
+"""Also frees the steps of a failed task that is past its own `keep`, unless another task may be keeping that one."""
 
 
 class DueTimer:
@@ -112,9 +118,10 @@ def past_keep(tx: TaskTransaction, server: str, limit: int, lock: str = "") -> Q
     for state in FINAL_STATES:
         sql = (
             f"SELECT number {_OF_SERVER} AND state = '{state}' AND due_at <= ? AND is_watched = 0 AND holder IS NULL "
-            f"AND finished_at <= ? AND {IS_NOT_NEEDED} ORDER BY due_at LIMIT ? {lock}"
+            f"AND finished_at <= ? AND {_IS_NOT_NEEDED} ORDER BY due_at LIMIT ? {lock}"
         )
-        statements.append((sql, [tx.namespace, server, tx.now, tx.now - FAILED_ROW_S * (state == "failed"), limit]))
+        finished_by = tx.now - FAILED_ROW_S * (state == "failed")
+        statements.append((sql, [tx.namespace, server, tx.now, finished_by, tx.now, limit]))
     found = yield statements
     return [number for rows in found for (number,) in rows][:limit]
 
