@@ -28,11 +28,11 @@ from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
+from palm.messaging.replay_refused import ReplayRefused
 from palm.tasks import explanations, workers
 from palm.tasks.insertion import TaskIdInUse
 from palm.tasks.records import TaskInfo
 from palm.tasks.requests import check_id
-from palm.tasks.resuming import risks_of
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
@@ -162,8 +162,8 @@ class TaskRoutes:
         state, server, function = _query(request, "state", "server", "function")
         if not (state or server or function):
             raise BadRequest("to cancel tasks in bulk, give state, server or function")
-        count = await self._client.use_tasks(lambda table: table.cancel_all(state or None, server, function))
-        return web.json_response({"cancelled": count})
+        outcome = await self._client.use_tasks(lambda table: table.cancel_all(state or None, server, function))
+        return web.json_response(outcome._asdict())
 
     @query_parameters("wait")
     async def _status(self, request: web.Request) -> web.Response:
@@ -198,25 +198,29 @@ class TaskRoutes:
 
     async def _replay(self, request: web.Request) -> web.Response:
         info = await self._find(request)
-        await self._queue_again(info.id, resumes=False)
+        await self._queue_again(info.id)
         return _accepted(request, {"id": info.id})
 
     @query_parameters("id", "confirmed")
     async def _replay_for_button(self, request: web.Request) -> web.Response:
         """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them."""
         id = check_id(request.query.get("id", ""))
-        risks = [] if request.query.get("confirmed") == "true" else await self._risks_of_replay(id)
-        if not risks:
-            await self._queue_again(id, resumes=True)
-        return web.json_response({"risks": risks})
-
-    async def _risks_of_replay(self, id: str) -> list[str]:
-        risks = await self._client.use_tasks(lambda table: risks_of(table, id))
-        if risks is None:  # the replay is refused, and says why
-            return []
-        if risks.has_unknown_fate or not (risks.is_at_most_once or await self._is_at_most_once(risks.stage)):
-            return risks.reasons
-        return [*risks.reasons, "it is at_most_once, so first check that its failed run had no effect"]
+        is_confirmed = request.query.get("confirmed") == "true"
+        info = await self._client.task(id).info()
+        is_once = info.error and info.stage and await self._is_at_most_once(parse_route(info.stage)[0])
+        if is_once and not is_confirmed:
+            return web.json_response(
+                {"risks": ["it is at_most_once, so first check that its failed run had no effect"]}
+            )
+        try:
+            await self._queue_again(id)
+        except RequestRejected as error:
+            if not isinstance(refusal := error.__cause__, ReplayRefused):
+                raise
+            if not is_confirmed:
+                return web.json_response({"risks": [refusal.reason]})
+            await self._queue_again(id, resume=refusal.resume, safe=refusal.safe)
+        return web.json_response({"risks": []})
 
     async def _is_at_most_once(self, stage: Stage) -> bool:
         """Ask the registry, because the journal has that option only in errors of the function's own workers."""
@@ -225,12 +229,12 @@ class TaskRoutes:
             return any(stage.function in one.once for one in instances if one.server == stage.server)
         return False
 
-    async def _queue_again(self, id: str, *, resumes: bool) -> None:
+    async def _queue_again(self, id: str, *, resume: bool = True, safe: bool = True) -> None:
         routes = await self._client.use_tasks(lambda table: table.routes_of_replay(id))
         for route in sorted(routes):
             await self._access.require(route)
         try:
-            await self._client.use_tasks(lambda table: table.replay(id, routes, resumes=resumes, may_repeat=True))
+            await self._client.use_tasks(lambda table: table.replay(id, routes, resume=resume, safe=safe))
         except BadRequest as error:
             raise RequestRejected(HTTPStatus.CONFLICT, str(error)) from error
 

@@ -21,13 +21,11 @@ from palm.errors import DeadlineExpired, DependencyFailed
 from palm.tasks.conditions import IS_UNDECIDED, decide
 from palm.tasks.notices import CHECK
 from palm.tasks.queries import Queries, query, together
-from palm.tasks.records import FAILED_STAGE, NOWHERE, parse_queue
+from palm.tasks.records import parse_queue
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column, listed_ids
 
 CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')"
 """The condition of the index `palm_tasks_by_deadline`. A task whose process crashed counts as started."""
-
-CAN_BE_REPLAYED = f"state IN ('failed', 'cancelled') AND COALESCE(replay_from, '') <> '{NOWHERE}'"
 
 _EDGES = "palm_task_dependencies"
 _HAS_FAILED = (
@@ -246,30 +244,28 @@ def missing_parent(tx: TaskTransaction, number: int) -> str | None:
     return rows[0][0] if rows else None
 
 
-def replay(
-    tx: TaskTransaction, numbers: Collection[int], routes: Collection[Route] | None = None, *, resumes: bool = False
-) -> list[int]:
-    """Queue these failed tasks again, along with the tasks that failed because of them and have one of `routes`.
-    With `resumes`, they start at the stage of their last claim. Returns the tasks to settle.
-    """
+def drop_start_times(tx: TaskTransaction, numbers: Collection[int]) -> None:
+    """Remove the `delay` and `expires` of tasks that are about to be replayed."""
     tx.for_tasks("UPDATE palm_tasks SET start_by = NULL, not_before = NULL WHERE number {numbers}", numbers)
+
+
+def replay(tx: TaskTransaction, numbers: Collection[int], *, resumes: bool) -> list[int]:
+    """Queue failed tasks again that the transaction has locked, and return those to settle.
+
+    They start at the stage of their last claim, with `resumes` or once an at-most-once stage has finished.
+    """
     is_free = "key IS NULL AND is_blocked = 0"
-    keeps_stage = "resume_payload IS NOT NULL" if resumes else f"replay_from = '{FAILED_STAGE}'"
-    replayed: list[int] = []
-    while numbers:
-        replayed += tx.update_waiting(
-            f"state = CASE WHEN {is_free} THEN 'ready' ELSE 'scheduled' END, "
-            f"due_at = CASE WHEN {is_free} THEN CAST(? AS DOUBLE PRECISION) END, "
-            f"is_blocked = CASE WHEN {is_free} THEN 0 ELSE 1 END, needs_check = CASE WHEN {is_free} THEN 0 ELSE 1 END, "
-            f"crashes = 0, error = NULL, finished_at = NULL, failed_tries = 0, {GO_HOME}, "
-            f"resume_stage = CASE WHEN {keeps_stage} THEN resume_stage ELSE 0 END, "
-            f"resume_payload = CASE WHEN {keeps_stage} THEN resume_payload END",
-            numbers,
-            tx.now,
-            where=CAN_BE_REPLAYED,
-        )
-        failed = failed_dependents(tx, numbers)
-        numbers = [number for number, route in failed.items() if routes is None or route in routes]
+    keeps_stage = "resume_payload IS NOT NULL" if resumes else "replay_from IS NOT NULL"
+    replayed = tx.update_waiting(
+        f"state = CASE WHEN {is_free} THEN 'ready' ELSE 'scheduled' END, "
+        f"due_at = CASE WHEN {is_free} THEN CAST(? AS DOUBLE PRECISION) END, "
+        f"is_blocked = CASE WHEN {is_free} THEN 0 ELSE 1 END, needs_check = CASE WHEN {is_free} THEN 0 ELSE 1 END, "
+        f"crashes = 0, error = NULL, finished_at = NULL, failed_tries = 0, {GO_HOME}, "
+        f"resume_stage = CASE WHEN {keeps_stage} THEN resume_stage ELSE 0 END, "
+        f"resume_payload = CASE WHEN {keeps_stage} THEN resume_payload END",
+        numbers,
+        tx.now,
+    )
     finish_with_late_results(tx, replayed)
     return first_column(
         tx.for_tasks("SELECT number FROM palm_tasks WHERE needs_check = 1 AND number {numbers}", replayed)
@@ -305,10 +301,10 @@ def with_failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> set
     return tasks
 
 
-def failed_parents(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int]]:
-    """Pair each of the tasks with each parent for which it has `HAS_FAILED_PARENT`."""
-    sql = f"SELECT task, parent FROM {_EDGES} AS edge WHERE {_HAS_FAILED} AND task {{numbers}}"
-    return [(task, parent) for task, parent in tx.for_tasks(sql, numbers)]
+def failed_parents(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int, str]]:
+    """List each of the tasks with the row number and id of each parent for which it has `HAS_FAILED_PARENT`."""
+    sql = f"SELECT task, parent, parent_id FROM {_EDGES} AS edge WHERE {_HAS_FAILED} AND task {{numbers}}"
+    return [(task, parent, parent_id) for task, parent, parent_id in tx.for_tasks(sql, numbers)]
 
 
 def dependents(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int]]:
@@ -326,6 +322,15 @@ def unrecorded_parents(tx: TaskTransaction) -> list[int]:
         "AND after_ids IS NOT NULL"
     )
     return first_column(tx.execute(sql, [tx.namespace]))
+
+
+def unrecorded_edges(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int]]:
+    """Pair each of the tasks that `advance` has yet to see with each of its parents."""
+    sql = (
+        "SELECT task.number, (SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value) "
+        f"FROM palm_tasks AS task, {listed_ids(tx.dialect, 'task.after_ids')} WHERE task.number {{numbers}}"
+    )
+    return [(task, parent) for task, parent in tx.for_tasks(sql, numbers) if parent is not None]
 
 
 def past_deadline(tx: TaskTransaction, server: str) -> Queries[list[int]]:

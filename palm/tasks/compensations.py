@@ -1,4 +1,4 @@
-"""Finds the tasks with `when` that have followed a failure, such as a refund, before a replay repeats the failed step.
+"""Finds the tasks with `when`, such as refunds, so that a replay does not defeat one, nor a bulk cancel drop one.
 
 A task loses its `run_when` when it is decided. What still tells it from a plain dependent is that a failed parent is
 only in `palm_task_parents`, and not in `palm_task_dependencies`.
@@ -6,42 +6,38 @@ only in `palm_task_parents`, and not in `palm_task_dependencies`.
 
 from __future__ import annotations
 
-from typing import Collection, NamedTuple
+from typing import Collection
 
 from palm.tasks import blocking, conditions
 from palm.tasks.states import is_deleted
-from palm.tasks.transaction import TaskTransaction
+from palm.tasks.transaction import TaskTransaction, first_column
 
-_FOLLOWERS = (
-    "SELECT parent.id, task.id FROM palm_task_parents AS edge JOIN palm_tasks AS parent ON parent.number = edge.parent "
-    "JOIN palm_tasks AS task ON task.number = edge.task WHERE task.run_when IS NULL "
-    "AND (task.state <> 'cancelled' OR task.started_at IS NOT NULL) AND (SELECT MIN(parent) FROM "
-    "palm_task_dependencies AS unmet WHERE unmet.task = edge.task AND unmet.parent = edge.parent) IS NULL "
-    "AND edge.parent {numbers}"
+_PARENTS = (
+    "SELECT task, parent, parent < 0 OR ((SELECT state FROM palm_tasks WHERE number = edge.parent) <> 'done' AND "
+    "(SELECT MIN(parent) FROM palm_task_dependencies AS unmet WHERE unmet.task = edge.task "
+    "AND unmet.parent = edge.parent) IS NULL) FROM palm_task_parents AS edge WHERE task {numbers}"
 )
+"""Each parent of some tasks, and whether that row shows that the task has a `when`."""
 
 
-class Compensation(NamedTuple):
-    """The ids of a failed task, and of a task with `when` that has run, or is going to run, after that failure."""
-
-    failed_id: str
-    compensating_id: str
-
-    def __str__(self) -> str:
-        return (
-            f"replaying task {self.failed_id!r}, although its failure was already handled by task "
-            f"{self.compensating_id!r}, which the replay does not undo"
-        )
-
-
-def compensations_of(
-    tx: TaskTransaction, numbers: Collection[int], *, with_dependents: bool = True
-) -> list[Compensation]:
-    """List the compensations of these failed tasks, and of the dependents that their replay would revive."""
-    tx.plan_afresh()
-    replayed = blocking.with_failed_dependents(tx, numbers) if with_dependents else numbers
-    rows = tx.for_tasks(_FOLLOWERS, replayed)
-    return [Compensation(failed_id, id) for failed_id, id in rows if not is_deleted(id)]
+def conditional_tasks(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
+    """Return those of the tasks that have `when="failed"` or `when="ended"`, or depend on such a task."""
+    conditional, seen, found = set[int](), set(numbers), set(numbers)
+    edges: list[tuple[int, int]] = []
+    while found:
+        sql = "SELECT number FROM palm_tasks WHERE run_when || '' <> '' AND number {numbers}"
+        conditional.update(first_column(tx.for_tasks(sql, found)))
+        rows = tx.for_tasks(_PARENTS, found)
+        conditional.update(task for task, _, has_when in rows if has_when)
+        level = [(task, parent) for task, parent, _ in rows if task not in conditional]
+        level += blocking.unrecorded_edges(tx, found)
+        edges += level
+        found = {parent for _, parent in level} - seen
+        seen |= found
+    for task, parent in sorted(edges):  # a parent is older than its dependents
+        if parent in conditional:
+            conditional.add(task)
+    return conditional.intersection(numbers)
 
 
 def compensated_steps(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, str]:

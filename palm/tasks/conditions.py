@@ -9,8 +9,8 @@ timeout. An undecided task *awaits* one parent, the newest that has not ended, a
 finishes that parent, or clears its `holder`, then calls `decide` again. In case that call is lost, dispatchers also go
 through all undecided tasks.
 
-`run_when` is cleared by the decision. So that a replay can still tell a clean-up from a compensation, a task with
-`when="ended"` has one more row in `palm_task_parents`, whose parent is its own row number negated. That matches no
+`run_when` is cleared by the decision. So that a replay and a bulk cancel still know it, the task has one more row in
+`palm_task_parents`, whose parent is its own row number negated for "ended", and one less for "failed". That matches no
 task, so other queries ignore it. If a decided task lacks the row, its `when` is unknown.
 """
 
@@ -97,8 +97,8 @@ def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
     )
     tx.for_tasks(
         f"INSERT INTO palm_task_parents (task, parent) SELECT task, COALESCE(parent, 0) FROM ({parents}) AS found "
-        "UNION ALL SELECT number, -number FROM palm_tasks WHERE run_when || '' = 'ended' AND when_ids IS NOT NULL "
-        "AND number {numbers} ON CONFLICT DO NOTHING",
+        "UNION ALL SELECT number, -number - CASE WHEN run_when = 'ended' THEN 0 ELSE 1 END FROM palm_tasks "
+        "WHERE when_ids IS NOT NULL AND number {numbers} ON CONFLICT DO NOTHING",
         numbers,
     )
     lacks_parent = "EXISTS (SELECT 1 FROM palm_task_parents WHERE task = palm_tasks.number AND parent = 0)"

@@ -10,6 +10,7 @@ from typing import NamedTuple, Sequence
 from palm.errors import JournalError
 from palm.ports.journal import Row, Transaction, journal_timeout
 from palm.tasks import blocking
+from palm.tasks.failed_stage import current_stage
 from palm.tasks.names import IS_DJANGO
 from palm.tasks.queries import together
 from palm.tasks.records import (
@@ -60,12 +61,13 @@ class Backlog(NamedTuple):
 
 
 class ErrorGroup(NamedTuple):
-    """The failed tasks of one route or Django name that have the same error. `latest` is the id of the newest."""
+    """The failed tasks of one route or Django name with the same stage and error. `latest` is the id of the newest."""
 
     route: str
     error: str
     tasks: int
     latest: str
+    stage: str = ""
 
 
 def backlogs(table: TaskTable) -> list[Backlog]:
@@ -183,17 +185,14 @@ def servers_with_only_dependents(table: TaskTable, servers: Sequence[str]) -> li
 
 
 def error_groups(table: TaskTable, server: str | None = None, function: str = "") -> list[ErrorGroup]:
-    """Group the latest failed tasks, except cancelled ones, by route and error. The largest group comes first."""
-    with table.journal.transaction(read_only=True) as tx:
-        where, values = table.condition(tx, ["failed"], server, function)
-        rows = tx.execute(
-            "SELECT id, queue, name, error FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks "
-            f"WHERE {where} ORDER BY number DESC LIMIT {MAX_GROUPED_TASKS}) ORDER BY number DESC",
-            values,
-        )
-    groups: dict[tuple[str, str], ErrorGroup] = {}
-    for id, queue, name, error in rows:
-        key = name or parse_queue(queue).text, error_summary(id, decode_error(error))
-        group = groups.get(key) or ErrorGroup(*key, 0, id)
+    """Group the latest failed tasks, except cancelled ones, by route, stage and error, the largest group first."""
+    rows = table.latest_rows("id, queue, name, resume_stage, error", ["failed"], server, function, MAX_GROUPED_TASKS)
+    groups: dict[tuple[str, str, str], ErrorGroup] = {}
+    for id, queue_key, name, position, stored_error in rows:
+        queue, error = parse_queue(queue_key), decode_error(stored_error)
+        route, summary = name or queue.text, error_summary(id, error)
+        stage = name or str(current_stage(queue.route, position, error))
+        key = route, stage, summary
+        group = groups.get(key) or ErrorGroup(route, summary, 0, id, stage)
         groups[key] = group._replace(tasks=group.tasks + 1)
     return sorted(groups.values(), key=lambda group: -group.tasks)

@@ -1,4 +1,4 @@
-"""Finds the stage at which a task has failed, and its input.
+"""Finds the stage at which a task waits, runs or has failed, and the input of a failed stage.
 
 The journal keeps the input of a task's last claim. That is the failed stage's own, unless the claim covered several.
 """
@@ -15,6 +15,7 @@ from palm.ports.journal import Row
 from palm.tasks.records import decode_error, parse_queue
 
 STAGE_COLUMNS = "queue, error, payload, resume_stage, resume_payload, is_split"
+FUNCTION_COLUMNS = "state, name, queue, resume_stage, error"
 
 
 class FailedStage(NamedTuple):
@@ -27,6 +28,23 @@ class FailedStage(NamedTuple):
 
 class MissingInput(NamedTuple):
     reason: str
+
+
+def current_stage(route: Route, position: int, error: Exception | None) -> Stage:
+    """Return the stage of a task that is not done. Its last or next claim begins at `position`."""
+    if isinstance(error, HandlerFailed) and (raiser := Stage(error.server, error.function)) in route[position:]:
+        return raiser
+    return route[position]
+
+
+def is_at_function(function: str, row: Row) -> bool:
+    """Whether a task whose route or name has `function` is done, or at that stage. `row` has `FUNCTION_COLUMNS`."""
+    state, name, queue, position, error = row
+    route = parse_queue(queue).route
+    if not function or len(route) == 1 or state == "done":
+        return True
+    stage = current_stage(route, position, error and decode_error(error))
+    return function in (name, str(stage), stage.function)
 
 
 def can_reproduce(error: Exception | None) -> bool:

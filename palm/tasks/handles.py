@@ -117,16 +117,21 @@ class Task(_Handle):
         was_cancelled: bool = self._run(TaskTable.cancel)
         return was_cancelled
 
-    def replay(self) -> None:
-        """Run a failed or cancelled task again, with the same id and payload, and with its retry count reset.
+    def replay(self, *, resume: bool = True, safe: bool = True) -> None:
+        """Run a failed or cancelled task again from its failed stage, with the same id and with its retry count reset.
 
-        The task waits for an earlier run that has not returned. If an `at_most_once` stage has finished, the task
-        resumes at the stage that failed instead of the first.
+        The tasks that have failed because of it are replayed too. It waits for an earlier run that has not returned.
+        If a task in its `after` is still failed, it runs only once that one is replayed.
+
+        Args:
+            resume: If False, start from the first stage, unless an `at_most_once` stage has finished.
+            safe: If False, replay the task even if it was compensated, or if its failed stage may have had its effect.
 
         Raises:
-            palm.errors.BadRequest: The task has not failed, or cannot be resumed after an `at_most_once` stage.
+            palm.errors.BadRequest: The task has not failed, its replay is unsafe, or the input of its failed stage is
+                missing. The message gives the reason, and the command that forces the replay.
         """
-        self._run(TaskTable.replay)
+        self._run(partial(TaskTable.replay, resume=resume, safe=safe))
 
     def delete(self) -> None:
         """Remove the task from the journal, so that its id can be used again. An unfinished task is cancelled."""
@@ -170,9 +175,9 @@ class AsyncTask(_Handle):
         was_cancelled: bool = await self._run(TaskTable.cancel)
         return was_cancelled
 
-    async def replay(self) -> None:
+    async def replay(self, *, resume: bool = True, safe: bool = True) -> None:
         """Run a failed or cancelled task again. See `Task.replay`."""
-        await self._run(TaskTable.replay)
+        await self._run(partial(TaskTable.replay, resume=resume, safe=safe))
 
     async def delete(self) -> None:
         """Remove the task from the journal. See `Task.delete`."""

@@ -83,6 +83,7 @@ class TaskInfo:
         name: The dotted name of a Django task, or "".
         limit: The task's `limit`, or None.
         progress: The last stored value of `self.message.set_progress`, decoded from JSON, or None.
+        stage: The `server.function` at which the task waits, runs or has failed, or None if it is done.
     """
 
     id: str
@@ -103,6 +104,7 @@ class TaskInfo:
     name: str = ""
     limit: int | None = None
     progress: Any = field(default=None, hash=False)
+    stage: str | None = None
 
     @property
     def is_cancelled(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from palm.core.route import Stage
-from palm.errors import ApplicationError, BadRequest, FateUnknown, HandlerFailed
+from palm.errors import ApplicationError, FateUnknown, HandlerFailed
 from palm.tasks.failed_stage import missing_input
 from palm.tasks.records import NOWHERE, decode_error, parse_queue
 
@@ -38,24 +38,20 @@ class FailedTask(NamedTuple):
         error = decode_error(self.error)
         return isinstance(error, FateUnknown) or (isinstance(error, HandlerFailed) and bool(error._is_at_most_once))
 
-    def refusal_to_resume(self) -> BadRequest | None:
-        """Return the error for a task that cannot start at its failed stage."""
-        if self.replay_from == NOWHERE:
-            return unreplayable_error(self.id)
-        if reason := self._why_input_is_missing():
-            return BadRequest(
-                f"task {self.id!r} cannot resume, because the input of its failed stage is missing: {reason}. "
-                "A replay without --resume repeats the earlier stages"
-            )
-        return None
+    def obstacle_to_resuming(self) -> str:
+        """Say why the task cannot start at its failed stage, or return ""."""
+        if not (reason := self._why_input_is_missing()) and self.replay_from != NOWHERE:
+            return ""
+        reason = reason or "it was sent together with others"
+        return f"it would repeat earlier stages, because the input of its failed stage is missing ({reason})"
 
-    def risk_of_repeat(self) -> str:
-        """Say why resuming the task may repeat a stage that has succeeded, or return ""."""
+    def risk_of_repeat(self, *, resume: bool) -> str:
+        """Say why the replay may repeat work that has succeeded, or return "". Without `resume`, that is intended,
+        unless the work is at-most-once.
+        """
         if self.replay_from == NOWHERE:
-            return "it cannot be replayed, because an at_most_once stage would run again"
-        if reason := self._why_input_is_missing():
-            return f"it may repeat a stage that has succeeded, because {reason}"
-        if self.is_split and self.position:
+            return "an at_most_once stage that has finished would run again"
+        if resume and self.is_split and self.position:
             return f"{self.stage} would run again for all its inputs, some of which may have succeeded"
         return ""
 
@@ -80,13 +76,6 @@ class FailedTask(NamedTuple):
         error = decode_error(self.error)
         missing = missing_input(route, error, self.position, is_split=self.is_split, is_stored=self.has_stage_input)
         return "" if missing is None else missing.reason
-
-
-def unreplayable_error(id: str) -> BadRequest:
-    return BadRequest(
-        f"task {id!r} cannot be replayed, because an at_most_once stage would run again, and its route "
-        "cannot be resumed after that stage: enqueue the remaining work as a new task"
-    )
 
 
 def _may_hide_success(error: HandlerFailed) -> bool:

@@ -7,7 +7,7 @@ from typing import Iterator, Sequence
 
 from palm.ports.journal import confirmed_reads
 from palm.tasks.incidents import Incident
-from palm.tasks.records import decode_tries, parse_queue
+from palm.tasks.records import decode_tries
 from palm.tasks.states import HAS_FAILED_TRY
 from palm.tasks.table import TaskTable, batches
 from palm.tasks.transaction import first_column
@@ -42,19 +42,10 @@ def run_retries_now(table: TaskTable, server: str | None, function: str, inciden
             where, values = f"{where} AND ? IN (server, first_server)", [*values, server]
         sql = f"SELECT number FROM palm_tasks WHERE {where} AND due_at > ? AND {HAS_FAILED_TRY}"
         numbers = sorted(first_column(tx.execute(sql, [*values, time.time()])))
-    if function:
-        numbers = list(_awaiting_function(table, numbers, function))
+    numbers = list(table.at_function(numbers, function))
     if incident is not None:
         numbers = list(_of_incident(table, numbers, incident))
     return run_now(table, numbers, HAS_FAILED_TRY)
-
-
-def _awaiting_function(table: TaskTable, numbers: Sequence[int], function: str) -> Iterator[int]:
-    """Leave out the pipelines that retry another stage, whose cause may not be fixed. They would waste a try."""
-    for number, name, queue, position in table.rows("name, queue, resume_stage", numbers):
-        stage = parse_queue(queue).route[position]
-        if function in (name, str(stage), stage.function):
-            yield number
 
 
 def _of_incident(table: TaskTable, numbers: Sequence[int], incident: Incident) -> Iterator[int]:

@@ -6,6 +6,7 @@ from typing import Any, Mapping, NamedTuple, Sequence
 
 from palm.core.route import Route
 from palm.payloads.declared import StringForm
+from palm.tasks.failed_stage import current_stage
 from palm.tasks.records import (
     SCHEDULE_KEY,
     TaskInfo,
@@ -59,6 +60,7 @@ class _InfoRow(NamedTuple):
     key_limit: int | None
     progress: bytes | None
     uncommitted_progress: bytes | None
+    resume_stage: int
 
 
 INFO_COLUMNS = ", ".join(_InfoRow._fields)
@@ -73,6 +75,7 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
         tries += (TaskTry(row.finished_at or 0, row.dispatcher, None, row.started_at),)
     will_be_deleted = row.finished_at is not None and row.keep_s < FOREVER_S
     has_users_key = row.key is not None and not row.key.startswith(SCHEDULE_KEY)
+    error = None if row.error is None else decode_error(row.error)
     return TaskInfo(
         id=row.id,
         state=state_named(row.state).public,
@@ -84,7 +87,7 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
         finished_at=row.finished_at,
         expires_at=row.due_at if will_be_deleted else None,
         attempts=row.attempts,
-        error=None if row.error is None else decode_error(row.error),
+        error=error,
         tries=tries,
         key=row.key if has_users_key else None,
         start_by=row.start_by,
@@ -92,4 +95,5 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
         name=row.name,
         limit=row.key_limit,
         progress=decode_progress(row.uncommitted_progress or row.progress),
+        stage=None if row.state == "done" else str(current_stage(queue.route, row.resume_stage, error)),
     )

@@ -9,7 +9,7 @@ import os
 import time
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
-from typing import Any, Collection, Iterator, NamedTuple, Sequence
+from typing import Any, Collection, Iterable, Iterator, NamedTuple, Sequence
 
 import msgspec
 
@@ -22,13 +22,20 @@ from palm.errors import (
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Statement, Transaction, confirmed_reads
 from palm.tasks import blocking, conditions
-from palm.tasks.compensations import Compensation, compensations_of
-from palm.tasks.failed_stage import STAGE_COLUMNS, FailedStage, MissingInput, failed_stage_of
+from palm.tasks.commands import palm_command
+from palm.tasks.compensations import conditional_tasks
+from palm.tasks.failed_stage import (
+    FUNCTION_COLUMNS,
+    STAGE_COLUMNS,
+    FailedStage,
+    MissingInput,
+    failed_stage_of,
+    is_at_function,
+)
 from palm.tasks.incidents import Incident
 from palm.tasks.insertion import Insertion
 from palm.tasks.notices import CANCELLED, work_channel
 from palm.tasks.records import (
-    NOWHERE,
     TaskInfo,
     decode_error,
     encode_try,
@@ -36,8 +43,8 @@ from palm.tasks.records import (
     parse_queue,
     route_pattern,
 )
-from palm.tasks.replay_risks import FAILED_TASK_COLUMNS, FailedTask, unreplayable_error
 from palm.tasks.requests import EnqueueOptions, NewTask
+from palm.tasks.resuming import Replay, ReplayOutcome
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.states import IS_FINISHED, IS_NOT_NEEDED, IS_PAST_KEEP, STATES, state_named
 from palm.tasks.stored_tasks import INFO_COLUMNS, StoredRequest, StoredTask, info_of
@@ -65,6 +72,13 @@ class _CancelRow(NamedTuple):
     is_watched: int
 
 
+class Cancellation(NamedTuple):
+    """How many tasks were cancelled, and how many were left because they have `when`, or depend on such a task."""
+
+    cancelled: int
+    left: int
+
+
 class Deletion(NamedTuple):
     """How many failed tasks were deleted, and how many were kept for the unfinished tasks that follow them."""
 
@@ -73,11 +87,20 @@ class Deletion(NamedTuple):
 
 
 class TaskTable:
-    """The tasks of one namespace. Every method blocks, and raises JournalError if the journal fails."""
+    """The tasks of one namespace. Every method blocks, and raises JournalError if the journal fails.
 
-    def __init__(self, journal: Journal, namespace: str) -> None:
+    `names_journal` adds `--journal` to suggested commands, for a journal that a shell would not find by itself.
+    """
+
+    def __init__(self, journal: Journal, namespace: str, *, names_journal: bool = False) -> None:
         self.journal = journal
         self.namespace = namespace
+        self._names_journal = names_journal
+
+    def command(self, words: str, *arguments: str) -> str:
+        """Return a shell command for these tasks, as `palm_command` does."""
+        options = {"journal": self.journal.url} if self._names_journal else {}
+        return palm_command(words, self.namespace, *arguments, **options)
 
     def add(self, request: EnqueueOptions, tasks: Sequence[NewTask]) -> list[str]:
         """Commit tasks, and return their ids. Raises NoSuchTask if a task in `after=` does not exist."""
@@ -143,8 +166,9 @@ class TaskTable:
         """Cancel the task with this id. Returns False if the task had already finished."""
         return self._cancel(self.look_up(id, "number")) > 0
 
-    def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> int:
-        """Cancel the unfinished tasks that match, as in `latest`, and return how many were cancelled.
+    def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> Cancellation:
+        """Cancel the unfinished tasks that match, as in `latest`. Unless `function` names them, it leaves the tasks
+        with `when` and their dependents, because a cancelled step may need its compensation.
 
         The newest are cancelled first, in several transactions, so that no task is unblocked only to be cancelled.
         """
@@ -152,9 +176,12 @@ class TaskTable:
             raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
         numbers = self._numbers(states, server, function)[::-1]
-        return sum(self._cancel(batch, states) for batch in batches(numbers))
+        with self.reading() as tx:
+            left = set() if function else conditional_tasks(tx, numbers)
+        numbers = [number for number in numbers if number not in left]
+        return Cancellation(sum(self._cancel(batch, states, function) for batch in batches(numbers)), len(left))
 
-    def _cancel(self, numbers: Collection[int], states: Collection[str] = STATES) -> int:
+    def _cancel(self, numbers: Collection[int], states: Collection[str] = STATES, function: str = "") -> int:
         with self.transaction() as tx:
             # The update locks the rows, so that none of them finishes or starts in the meantime.
             rows = tx.for_tasks(
@@ -164,6 +191,10 @@ class TaskTable:
             )
             # A state that only a later release knows counts as waiting.
             tasks = [task for task in map(_CancelRow._make, rows) if task.state in states or task.state not in STATES]
+            if function:  # a pipeline may have moved on since it was listed
+                sql = f"SELECT number, {FUNCTION_COLUMNS} FROM palm_tasks WHERE number {{numbers}}"
+                matching = set(_at_function(tx.for_tasks(sql, numbers), function))
+                tasks = [task for task in tasks if task.number in matching]
             errors = {task.number: JobCancelled(f"task {task.id!r} was cancelled") for task in tasks}
             tx.fail(errors)
             running = [task for task in tasks if task.state == "running"]
@@ -176,31 +207,56 @@ class TaskTable:
         return len(tasks)
 
     def replay(
-        self, id: str, routes: Collection[Route] | None = None, *, resumes: bool = False, may_repeat: bool = False
-    ) -> None:
-        """Queue a failed task again, along with the tasks that failed because of it. If `routes` is given, those with
-        another route stay failed. With `resumes`, it starts at the failed stage. If that stage's input is missing,
-        `may_repeat` lets it start at the last stage whose input is stored.
+        self, id: str, routes: Collection[Route] | None = None, *, resume: bool = True, safe: bool = True
+    ) -> ReplayOutcome:
+        """Like `replay_ids` for one task. Raises ReplayRefused, or BadRequest if the task has not failed."""
+        outcome = self.replay_ids([id], routes, resume=resume, safe=safe)
+        if error := outcome.refused.get(id) or outcome.not_failed.get(id):
+            raise error
+        return outcome
 
-        Raises BadRequest if the task has not failed, or cannot be replayed.
+    def replay_ids(
+        self, ids: Collection[str], routes: Collection[Route] | None = None, *, resume: bool = True, safe: bool = True
+    ) -> ReplayOutcome:
+        """Queue failed tasks again, along with the tasks that failed because of them. If `routes` is given, dependents
+        with another route stay failed. Raises NoSuchTask, and changes nothing, if an id is unknown.
         """
-        with self.transaction() as tx:
-            number, state, replay_from = self.find(tx.raw, id, "number, state, replay_from")
-            if (public := state_named(state).public) != "failed":
-                raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
-            if replay_from == NOWHERE:
-                raise unreplayable_error(id)
-            if resumes and not may_repeat:
-                self._require_stage_input(tx, id)
-            replayed = blocking.replay(tx, [number], routes, resumes=resumes)
-        self.settle(replayed)
+        with self.reading() as tx:
+            found = {id: self.find(tx.raw, id, "number, state") for id in ids}
+            failed = {number for number, state in found.values() if state_named(state).public == "failed"}
+            replay = Replay(failed, is_by_id=True, routes=routes, resume=resume, safe=safe, command=self.command)
+            replay.plan(tx)
+        outcome = self._finish(replay)
+        for id, (number, state) in found.items():
+            if number not in failed or number in replay.unseen:
+                public = "no longer failed" if number in failed else state_named(state).public
+                outcome.not_failed[id] = BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
+        return outcome
 
-    def _require_stage_input(self, tx: TaskTransaction, id: str) -> None:
-        sql, values = self._query_by_id(id, FAILED_TASK_COLUMNS)
-        lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
-        for row in tx.execute(f"{sql} AND error IS NOT NULL {lock}", values):
-            if refusal := FailedTask._make(row).refusal_to_resume():
-                raise refusal
+    def replay_failed(
+        self,
+        server: str | None = None,
+        function: str = "",
+        incident: Incident | None = None,
+        *,
+        resume: bool = True,
+        safe: bool = True,
+    ) -> ReplayOutcome:
+        """Queue the failed tasks that match again, except cancelled ones. With an `incident`, their dependents stay
+        failed unless they match too.
+        """
+        numbers, routes = self.failed_numbers(server, function, incident), None if incident is None else ()
+        replay = Replay(numbers, is_by_id=False, routes=routes, resume=resume, safe=safe, command=self.command)
+        with self.reading() as tx:
+            replay.plan(tx)
+        return self._finish(replay)
+
+    def _finish(self, replay: Replay) -> ReplayOutcome:
+        while not replay.is_finished:
+            with self.transaction() as tx:
+                queued = replay.queue_batch(tx, MAX_SWEEP_TASKS)
+            self.settle(queued)
+        return replay.outcome
 
     def failed_numbers(
         self, server: str | None = None, function: str = "", incident: Incident | None = None
@@ -210,7 +266,7 @@ class TaskTable:
 
     def count_failed_dependents(self, server: str | None, function: str, incident: Incident) -> int:
         """Count the tasks that have failed because of a parent that matches, and do not match themselves."""
-        numbers = self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)
+        numbers = self.failed_numbers(server, function, incident)
         dependents: set[int] = set()
         for batch in batches(numbers):
             with self.transaction() as tx:
@@ -227,33 +283,6 @@ class TaskTable:
                 found = dependents.keys() - routes.keys()
                 routes |= dependents
         return set(routes.values())
-
-    def compensations(self, ids: Collection[str]) -> list[Compensation]:
-        """List the `when` tasks that have followed the failure of a task which `replay` would queue for these ids."""
-        with self.transaction() as tx:
-            rows = [self.find(tx.raw, id, f"number, {blocking.CAN_BE_REPLAYED}") for id in ids]
-            return compensations_of(tx, [number for number, can_be_replayed in rows if can_be_replayed])
-
-    def compensations_of_failed(
-        self, server: str | None = None, function: str = "", incident: Incident | None = None
-    ) -> list[Compensation]:
-        """Like `compensations`, for the tasks that `replay_failed` would queue."""
-        found: list[Compensation] = []
-        for batch in batches(self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)):
-            with self.transaction() as tx:
-                found += compensations_of(tx, batch, with_dependents=incident is None)
-        return list(dict.fromkeys(found))  # a dependent can be reached from several batches
-
-    def replay_failed(self, server: str | None = None, function: str = "", incident: Incident | None = None) -> int:
-        """Queue the failed tasks that match again, except cancelled ones and those that `replay` refuses. Returns how
-        many there were. With an `incident`, their dependents stay failed unless they match too.
-        """
-        numbers = self._numbers(["failed"], server, function, incident, blocking.CAN_BE_REPLAYED)
-        for batch in batches(numbers):
-            with self.transaction() as tx:
-                replayed = blocking.replay(tx, batch, None if incident is None else ())
-            self.settle(replayed)
-        return len(numbers)
 
     def delete(self, id: str) -> None:
         """Delete a task, which also cancels it."""
@@ -327,12 +356,19 @@ class TaskTable:
         Args:
             state: "waiting", "running", "done" or "failed".
             server: The server at which the route starts.
-            function: A `server.function`, or only a function's name, anywhere on the route; or a Django task's name.
+            function: A `server.function`, or only a function's name, at which the task waits, runs or has
+                failed; or a Django task's name. A task that is done matches any of its stages.
             with_cancelled: Whether the state "failed" includes cancelled tasks.
         """
         states = [stored for stored in _stored_states(state) if with_cancelled or stored != "cancelled"]
+        return list(map(info_of, self.latest_rows(INFO_COLUMNS, states, server, function, limit)))
+
+    def latest_rows(
+        self, columns: str, states: Sequence[str], server: str | None, function: str, limit: int
+    ) -> list[Row]:
+        """Return the columns of the newest tasks in these stored states that match, as in `latest`."""
         with self.journal.transaction(read_only=True) as tx:
-            if state is None and server is None:
+            if len(states) == len(STATES) and server is None:
                 # The concatenation disables the index, so that the database scans the table backwards instead of
                 # sorting.
                 where = f"namespace || '' = ? AND {_ON_ROUTE} AND {_NOT_EXPIRED}"
@@ -340,11 +376,16 @@ class TaskTable:
             else:
                 where, values = self.condition(tx, states, server, function)
             rows = tx.execute(
-                f"SELECT {INFO_COLUMNS} FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks WHERE {where} "
-                "ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
+                f"SELECT {'number' if function else columns} FROM palm_tasks WHERE number IN (SELECT number FROM "
+                f"palm_tasks WHERE {where} ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
                 [*values, limit],
             )
-        return list(map(info_of, rows))
+        if not function:
+            return rows
+        numbers = list(self.at_function(first_column(rows), function))
+        if len(numbers) < len(rows) == limit:  # pipelines at other stages have taken up room
+            numbers = list(islice(self._newest_numbers(states, server, function, Incident()), limit))
+        return [row[1:] for row in self.rows(columns, numbers)]
 
     def latest_of_incident(
         self, state: str, server: str | None, limit: int, function: str, incident: Incident
@@ -355,28 +396,31 @@ class TaskTable:
         return [info_of(row[1:]) for row in self.rows(INFO_COLUMNS, numbers)]
 
     def _numbers(
-        self,
-        states: Sequence[str],
-        server: str | None,
-        function: str,
-        incident: Incident | None = None,
-        also: str = "TRUE",
+        self, states: Sequence[str], server: str | None, function: str, incident: Incident | None = None
     ) -> list[int]:
-        return sorted(self._newest_numbers(states, server, function, incident or Incident(), also))
+        return sorted(self._newest_numbers(states, server, function, incident or Incident()))
 
     def _newest_numbers(
-        self, states: Sequence[str], server: str | None, function: str, incident: Incident, also: str = "TRUE"
+        self, states: Sequence[str], server: str | None, function: str, incident: Incident
     ) -> Iterator[int]:
         """Iterate over the tasks that match, newest first. Errors are read only as far as the caller iterates."""
         of_incident, times = incident.condition()
         with confirmed_reads(), self.journal.transaction(read_only=True) as tx:
             where, values = self.condition(tx, states, server, function)
-            sql = f"SELECT number FROM palm_tasks WHERE {where} AND {of_incident} AND {also}"
+            sql = f"SELECT number FROM palm_tasks WHERE {where} AND {of_incident}"
             numbers = sorted(first_column(tx.execute(sql, [*values, *times])), reverse=True)
         if not incident.error_text:
-            return iter(numbers)
-        rows = self.rows("id, error", numbers)
-        return (number for number, id, error in rows if error and incident.matches_error(id, decode_error(error)))
+            return self.at_function(numbers, function)
+        rows = self.rows(f"{FUNCTION_COLUMNS}, id", numbers)
+        return (
+            number
+            for number, *row, error, id in rows
+            if error and incident.matches_error(id, decode_error(error)) and is_at_function(function, (*row, error))
+        )
+
+    def at_function(self, numbers: Sequence[int], function: str) -> Iterator[int]:
+        """Narrow the tasks that `condition` has selected to those that are done, or at that function's stage."""
+        return _at_function(self.rows(FUNCTION_COLUMNS, numbers), function) if function else iter(numbers)
 
     def rows(self, columns: str, numbers: Sequence[int]) -> Iterator[Row]:
         """Yield the number and the columns of each of the tasks that still exists, in the given order."""
@@ -390,7 +434,7 @@ class TaskTable:
     def condition(
         self, tx: Transaction, states: Sequence[str], server: str | None, function: str
     ) -> tuple[str, list[Any]]:
-        """Return the SQL condition for the tasks that match, as in `latest`, and its parameters."""
+        """Return the SQL condition for the tasks that may match, and its parameters. `at_function` must follow."""
         servers = [server, *later_servers(tx, self.namespace, server)] if server else self.servers(tx) or [""]
         where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
         values: list[Any] = [self.namespace, *servers, *states]
@@ -471,6 +515,10 @@ def _servers_where(tx: Transaction, where: str, *values: str) -> list[str]:
 
 def batches(numbers: Sequence[int]) -> list[Sequence[int]]:
     return [numbers[start : start + MAX_SWEEP_TASKS] for start in range(0, len(numbers), MAX_SWEEP_TASKS)]
+
+
+def _at_function(rows: Iterable[Row], function: str) -> Iterator[int]:
+    return (row[0] for row in rows if is_at_function(function, row[1:]))
 
 
 def _delete(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:

@@ -122,6 +122,15 @@ class Task:
         """Whether the route has this server, function or `server.function`."""
         return not target or any(target in (stage, *stage.split(".")) for stage in self.route)
 
+    def is_at(self, function: str) -> bool:
+        """Whether it waits, runs or has failed at this function or `server.function`, or is done and had it."""
+        stages = self.route if self.state == "done" else [self.route[self.stage]]
+        return not function or any(function in (stage, stage.partition(".")[2]) for stage in stages)
+
+    @property
+    def is_conditional(self) -> bool:
+        return self.when != "done" or any(parent.is_conditional for parent in self.parents)
+
     def go_to_stage(self, stage: int, inputs: tuple[bytes, ...], is_once: bool) -> None:
         self.stage, self.inputs, self.failed_tries, self.crashes, self.start_by = stage, inputs, 0, 0, None
         if is_once:
@@ -151,7 +160,7 @@ class PlainTable:
 
     def existing(self, state: str | None = None, server: str | None = None, function: str = "") -> list[Task]:
         matching = (task for task in self.tasks if state in (None, task.public_state) and server in (None, task.home))
-        return [task for task in matching if task.passes(function) and self.exists(task)]
+        return [task for task in matching if task.is_at(function) and self.exists(task)]
 
     def find(self, id: str | None) -> Task | None:
         return next((task for task in self.tasks if task.id == id and self.exists(task)), None)
@@ -188,15 +197,9 @@ class PlainTable:
                 counts[task.public_state] += 1
         return counts
 
-    def compensations(self, tasks: list[Task]) -> set[tuple[Task, Task]]:
-        """Return each task that a replay of these would queue, with each `when` task that has followed its failure."""
-        found = set()
-        replayed = self.with_dependents(tasks)
-        for task in self.tasks:
-            never_ran = task.state == "cancelled" and task.started_at is None
-            if task.when != "done" and not (task.is_undecided or task.is_deleted or never_ran):
-                found |= {(parent, task) for parent in task.parents if parent in replayed}
-        return found
+    def is_compensated(self, step: Task) -> bool:
+        refunds = [task for task in self.tasks if task.when == "failed" and step in task.parents and self.exists(task)]
+        return any(task.state != "cancelled" or task.started_at for task in refunds)
 
     # -- changes ------------------------------------------------------------------------------------------------------
 
@@ -229,19 +232,28 @@ class PlainTable:
                 found.append(task)
         return found
 
-    def replay(self, tasks: list[Task]) -> None:
-        for task in tasks:
-            task.start_by, task.due_at = None, self.now
-        for task in self.with_dependents(tasks):
+    def replay(self, tasks: list[Task], *, resume: bool, is_by_id: bool) -> int:
+        """Queue the tasks and their dependents, and return how many have no parent that stays failed."""
+        queued, able_to_run = [], []
+        for task in sorted(self.with_dependents(tasks), key=self.tasks.index):
+            parents = task.parents if task.when == "done" else []
+            can_run = all(parent in able_to_run or parent.public_state != "failed" for parent in parents)
+            if any(parent in queued for parent in parents) or (task in tasks and (can_run or is_by_id)):
+                queued.append(task)
+                able_to_run += [task] * can_run
+        for task in queued:
+            if task in tasks:
+                task.start_by, task.due_at = None, self.now
             task.state, task.is_blocked, task.error, task.finished_at = "scheduled", True, None, None
             task.failed_tries = task.crashes = 0
-            if task.replay_from == "start":
+            if task.replay_from == "start" and not resume:
                 task.stage = 0
-            elif task.stage:
+            elif task.stage and not resume:
                 reach("a replay resumes after an at-most-once stage")
             if task.results is not None:
                 reach("a replay finds a late result")
                 self.finish(task, None)
+        return len(able_to_run)
 
     def start(self, task: Task, dispatcher: str, claim: object) -> None:
         task.state, task.started_at, task.dispatcher, task.claim = "running", self.now, dispatcher, claim

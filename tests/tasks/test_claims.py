@@ -158,7 +158,7 @@ def test_crash_repeats_only_the_stage_that_was_running(sim: Simulation) -> None:
         ("twice", ["twice", *["mail"] * 4]),
     ],
 )
-def test_replay_starts_from_the_payload_unless_an_at_most_once_stage_has_finished(
+def test_replay_without_resume_starts_from_the_payload_unless_an_at_most_once_stage_has_finished(
     sim: Simulation, first: str, expected: list[str]
 ) -> None:
     BROKEN.add("mail")
@@ -166,7 +166,7 @@ def test_replay_starts_from_the_payload_unless_an_at_most_once_stage_has_finishe
     with pytest.raises(palm.HandlerFailed):
         task.results()
     BROKEN.clear()
-    task.replay()
+    task.replay(resume=False)
     assert set(task.results()) == {b"0.0"} and started() == expected
 
 
@@ -190,9 +190,13 @@ def test_replay_is_refused_if_a_route_with_branches_would_repeat_an_at_most_once
     task = client.enqueue(["fork.charge", [["shop.mail"], ["shop.prepare"]]], 0)
     with pytest.raises(palm.HandlerFailed):
         task.results()
-    with pytest.raises(BadRequest, match="an at_most_once stage would run again"):
-        task.replay()
-    assert on_table(client, TaskTable.replay_failed) == 0
+    for switches in {}, {"resume": False}, {"safe": False}:
+        with pytest.raises(BadRequest, match=f"`palm tasks replay --no-resume --no-safe {task.id}`"):
+            task.replay(**switches)
+    assert on_table(client, TaskTable.replay_failed).replayed == 0
+    BROKEN.clear()
+    task.replay(resume=False, safe=False)
+    assert task.results() and started().count("charge") == 2
 
 
 @pytest.mark.parametrize("key", [None, "k"])

@@ -57,7 +57,7 @@ def test_task_reads_the_error_of_a_parent_whose_replay_does_not_repeat_it() -> N
         shipping = sim.client().enqueue("orders.ship", 7)
         refund = sim.client().enqueue("orders.refund", shipping.id, after=[shipping], when="failed")
         refund.result()
-        shipping.replay()
+        shipping.replay(safe=False)
         sim.run(5)
         assert refund.result(returns=str) == "1: no van" and len(shipping.info().tries) == 2
 
@@ -136,7 +136,7 @@ def test_parent_that_expires_without_a_server_releases_its_task(steps_sim: Simul
     assert started() == ["refund"]
 
 
-def test_replay_from_the_shell_first_names_each_compensation(tmp_path, monkeypatch, capsys) -> None:
+def test_replay_from_the_shell_names_the_compensation_and_the_forcing_command(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.setenv("PALM_JOURNAL", f"sqlite:///{tmp_path}/journal.db")
     for order in "78":
         assert main(["tasks", "enqueue", "shop.ship", "--id", f"ship-{order}", "--expires", "0.000001"]) == 0
@@ -144,11 +144,10 @@ def test_replay_from_the_shell_first_names_each_compensation(tmp_path, monkeypat
     assert main(["tasks", "enqueue", "shop.mail", "--id", "mail-8", "--after", "ship-8"]) == 0
     assert main(["tasks"]) == 0  # which expires the shipments
     capsys.readouterr()
-    assert main(["tasks", "replay", "--all", "--json"]) == 0
-    printed = capsys.readouterr()
-    [warning] = printed.err.splitlines()
-    assert "'ship-7'" in warning and "'refund-7'" in warning
-    assert printed.out == '{"replayed": 3}\n'
+    assert main(["tasks", "replay", "--all"]) == 0
+    replayed, _, refusal = capsys.readouterr().err.splitlines()
+    assert replayed == "palm tasks: 2 replayed"
+    assert "'refund-7'" in refusal and "`palm tasks replay --no-safe ship-7`" in refusal
 
 
 @pytest.mark.parametrize(

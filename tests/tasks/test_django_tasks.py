@@ -19,7 +19,6 @@ from palm.tasks import explanations
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.requests import NewTask, request_for
-from palm.tasks.resuming import replay_safely
 from palm.testing import Simulation
 from tests.gateway.test_metrics_under_faults import scrape_repeatedly, total
 from tests.support.examples import seeds
@@ -194,8 +193,8 @@ def test_safe_replay_leaves_out_a_timeout_only_if_the_task_is_at_most_once() -> 
         sim.serve(worker, name="django", functions=["run"])
         _, once = enqueue(client := sim.client(), ["shop.hung", "shop.hung_once"])
         sim.run(10)
-        outcome = on_table(client, lambda table: replay_safely(table, table.failed_numbers(), with_dependents=False))
-        assert (outcome.replayed, list(outcome.unsafe)) == (1, [once])
+        outcome = on_table(client, lambda table: table.replay_failed())
+        assert (outcome.replayed, list(outcome.refused)) == (1, [once])
 
 
 def test_waiting_for_a_deploy_uses_up_no_retry() -> None:

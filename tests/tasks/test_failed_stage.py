@@ -1,4 +1,4 @@
-"""A failed task keeps the input of its failed stage, and `palm tasks replay --resume` starts there."""
+"""A failed task keeps the input of its failed stage, and a replay starts there."""
 
 import json
 import subprocess
@@ -46,7 +46,7 @@ def calls_of_replay(client, folder):
     return sorted((folder / "log").read_text().split())
 
 
-def test_input_is_shown_and_only_resume_starts_with_it(client, real, tmp_path, capsys):
+def test_input_is_shown_and_a_replay_starts_with_it(client, real, tmp_path, capsys):
     real.serve(script=BOOKING)
     fail_and_fix(client, tmp_path / "plain")
     fail_and_fix(client, tmp_path / "joint", ["desk.book_two", "desk.forward", "desk.confirm"])
@@ -60,9 +60,9 @@ def test_input_is_shown_and_only_resume_starts_with_it(client, real, tmp_path, c
     assert shown["header_names"] == ["token"] and "s3cret" not in as_json + text
     assert f"input  b'{ticket}'" in text and "headers  token" in text
 
-    assert main(["tasks", "replay", "plain"]) == 0
-    assert main(["tasks", "replay", "--all", "--resume"]) == 1
-    assert "'joint' cannot resume" in capsys.readouterr().err and client.task("joint").info().state == "failed"
+    assert main(["tasks", "replay", "--no-resume", "plain"]) == 0
+    assert main(["tasks", "replay", "--all", "--no-safe"]) == 1
+    assert "--no-resume --no-safe joint`" in capsys.readouterr().err and client.task("joint").info().state == "failed"
     assert calls_of_replay(client, tmp_path / "plain") == ["book", "confirm7"]
     assert calls_of_replay(client, tmp_path / "resumed") == ["confirm7"]
     assert calls_of_replay(client, tmp_path / "split") == ["confirm7", "confirm8"]
@@ -87,14 +87,14 @@ def test_stored_failure_is_resumed_only_if_its_input_is_known(client, real, rele
     old.interrupt()
     assert old.wait() == 0
     real.serve(script=BOOKING)
-    assert main(["tasks", "replay", "--all", "--safe", "--json"]) == 0
+    assert main(["tasks", "replay", "--all", "--safe", "--json"]) == (release != COMMITS["0.15.0"])
     assert calls_of_replay(client, tmp_path / "single") == ["confirm"]
     if release == COMMITS["0.15.0"]:
         assert calls_of_replay(client, tmp_path / "pipeline") == ["confirm7"]
     else:
         assert list(json.loads(capsys.readouterr().out)["unsafe"]) == ["pipeline"]
         assert main(["tasks", "replay", "--resume", "pipeline"]) == 1
-        assert "'pipeline' cannot resume" in capsys.readouterr().err
+        assert "`palm tasks replay --no-resume pipeline`" in capsys.readouterr().err
 
 
 @pytest.mark.long

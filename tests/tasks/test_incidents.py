@@ -86,7 +86,7 @@ def test_filters_select_the_same_tasks_to_list_replay_and_delete(table: TaskTabl
         assert [task["id"] for task in run("ls")] == expected
         assert [task["id"] for task in run("ls", "--state", "failed", "--limit", "2")] == expected[:2]
         action = ["delete --failed", "replay --all", "replay --all --resume"][example % 3]
-        assert list(run(*action.split()).values()) == [len(expected)]
+        assert next(iter(run(*action.split()).values())) == len(expected)
         assert ids(table, "failed") == others
         assert ids(table, "waiting") == set(expected if "replay" in action else [])
 

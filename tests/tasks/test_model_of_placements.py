@@ -193,7 +193,7 @@ def check_task(sim: Simulation, client: palm.Client, rng: Random, id: str) -> No
     for error in expected.failures:
         with pytest.raises(error):
             task.result(timeout=60)
-        task.replay()
+        task.replay(resume=False, safe=False)
     results = task.results(timeout=60, returns=list)
 
     assert course.runs == expected.runs

@@ -28,7 +28,6 @@ from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.ports.journal import Journal, Transaction
 from palm.tasks import blocking, counts, explanations
-from palm.tasks.compensations import Compensation
 from palm.tasks.counts import Backlog
 from palm.tasks.dispatch import timers
 from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
@@ -308,8 +307,9 @@ class Namespace:
     def cancel_all(self) -> None:
         state, wanted = self.rng.choice([None, "waiting", "running"]), self.generate_filter()
         tasks = [task for task in self.plain.existing(state, **wanted) if task.is_unfinished]
-        assert self.table.cancel_all(state, **wanted) == len(tasks)
-        for task in tasks:
+        left = [task for task in tasks if task.is_conditional and not wanted["function"]]
+        assert self.table.cancel_all(state, **wanted) == (len(tasks) - len(left), len(left))
+        for task in [task for task in tasks if task not in left]:
             self.plain.cancel(task)
 
     def delete(self) -> None:
@@ -319,24 +319,32 @@ class Namespace:
 
     def replay(self, task: Task | None = None) -> None:
         task = task or self.pick("failed")
-        if task and (task.public_state != "failed" or task.replay_from == "nowhere"):
+        if task and task.public_state != "failed":
             with pytest.raises(BadRequest):
                 self.table.replay(task.id)
         elif task and self.is_replay_predictable([task]):
             routes = {queue_for(list(one.route), 0).route for one in self.plain.with_dependents([task])}
             assert self.table.routes_of_replay(task.id) == routes
-            self.check_compensations(self.table.compensations([task.id]), [task])
-            self.table.replay(task.id)
-            self.plain.replay([task])
+            if task.replay_from == "nowhere" or self.plain.is_compensated(task):
+                reach("a replay is refused")
+                with pytest.raises(BadRequest, match="--no-safe"):
+                    self.table.replay(task.id)
+            resume = self.generate_resume([task])
+            outcome = self.table.replay(task.id, resume=resume, safe=False)
+            assert outcome.replayed == self.plain.replay([task], resume=resume, is_by_id=True)
 
     def replay_failed(self) -> None:
         wanted = self.generate_filter()
-        failed = [task for task in self.plain.existing(**wanted) if task.state == "failed"]
-        tasks = [task for task in failed if task.replay_from != "nowhere"]
+        tasks = [task for task in self.plain.existing(**wanted) if task.state == "failed"]
         if self.is_replay_predictable(tasks):
-            self.check_compensations(self.table.compensations_of_failed(**wanted), tasks)
-            assert self.table.replay_failed(**wanted) == len(tasks)
-            self.plain.replay(tasks)
+            resume = self.generate_resume(tasks)
+            outcome = self.table.replay_failed(**wanted, resume=resume, safe=False)
+            assert outcome.replayed == self.plain.replay(tasks, resume=resume, is_by_id=False)
+
+    def generate_resume(self, tasks: list[Task]) -> bool:
+        tasks = self.plain.with_dependents(tasks)
+        may_lack_input = any(len(task.input) > 1 or task.replay_from == "nowhere" for task in tasks)
+        return not may_lack_input and self.rng.random() < 0.4
 
     def is_replay_predictable(self, tasks: list[Task]) -> bool:
         """A parent that is gone counts for as long as its row happens to remain, unless it was deleted unfinished."""
@@ -769,15 +777,6 @@ class Namespace:
             assert fields_of(info) == expected_fields(task)
         self.rng.choice([self.check_counts, self.check_filter, self.check_holders, self.check_one_task])()
 
-    def check_compensations(self, found: list[Compensation], replayed: list[Task]) -> None:
-        """A task that is past its `keep` is named for as long as its row happens to remain."""
-        pairs = self.plain.compensations(replayed)
-        allowed = {(parent.id, task.id) for parent, task in pairs}
-        required = {(parent.id, task.id) for parent, task in pairs if self.plain.exists(task)}
-        if required:
-            reach("a replay repeats a compensated task")
-        assert required <= set(found) <= allowed
-
     def check_counts(self) -> None:
         for dispatcher in self.dispatchers:
             dispatcher.beat()
@@ -855,6 +854,7 @@ def expected_fields(task: Task) -> dict:
         "tries": task.tries + last_try,
         "key": None if "@" in task.id else task.key,
         "name": "",
+        "stage": None if task.state == "done" else task.route[task.stage],
         "progress": task.progress and task.progress[1],
     }
 
@@ -917,7 +917,7 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     "a task is done without running",
     "a deleted parent decides a condition",
     "a condition waits for a function to return",
-    "a replay repeats a compensated task",
+    "a replay is refused",
     "a task snoozes",
     "a snoozed task takes a turn",
     "a snoozed task waits behind others",

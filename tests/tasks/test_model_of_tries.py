@@ -138,6 +138,6 @@ def test_tries_are_those_of_a_plain_loop(seed: int) -> None:
             for error in errors:
                 with pytest.raises(error):
                     task.result(timeout=600)
-                task.replay()
+                task.replay(resume=False, safe=False)
             assert task.result(timeout=600, returns=dict)["stage"] == len(plan.functions)
             assert RUNS[task.id] == runs

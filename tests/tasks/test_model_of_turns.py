@@ -173,7 +173,7 @@ class Turns:
                 handle.delete()
                 task.state = "deleted"
             elif operation == "replay" and task.state == "failed":
-                handle.replay()
+                handle.replay(resume=False, safe=False)
                 self.revive(task)
             elif operation == "replay":
                 with pytest.raises(palm.errors.BadRequest):

@@ -172,9 +172,9 @@ def test_tasks_are_filtered_grouped_and_cancelled_in_bulk(sim: Simulation) -> No
         ("steps.run", "ConnectionError: down", 3),
         ("steps.note", "DeadlineExpired: the task expired before it could start", 2),
     ]
-    assert on_table(client, TaskTable.cancel_all, "waiting", None, "steps.run") == 3
+    assert on_table(client, TaskTable.cancel_all, "waiting", None, "steps.run") == (3, 0)
     assert [info.id for info in on_table(client, TaskTable.latest, "waiting", None, 9, "note")] == ["kept"]
-    assert len(client.tasks("running")) == 1 and on_table(client, TaskTable.cancel_all) == 2
+    assert len(client.tasks("running")) == 1 and on_table(client, TaskTable.cancel_all) == (2, 0)
 
 
 @pytest.mark.parametrize("seed", seeds(30))

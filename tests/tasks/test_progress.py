@@ -116,7 +116,7 @@ def test_later_stage_does_not_take_an_earlier_ones_progress_for_its_checkpoint(s
 def test_replay_keeps_a_checkpoint_only_for_the_same_input(sim, counts: list[int], checkpoint: int) -> None:
     task = sim.client().enqueue(["export.find_rows", "export.fail_at_first"], counts)
     pytest.raises(palm.HandlerFailed, task.result)
-    task.replay()
+    task.replay(resume=False)
     assert task.result(returns=int) == checkpoint
 
 

@@ -97,7 +97,7 @@ def test_failed_task_is_inspected_and_replayed_from_the_shell(site: Site, tmp_pa
     assert "Traceback" in output and str(path) in output and "try 2" in output
     assert str(path) not in site.http.get("/tasks?id=invoice-7", headers=TOKENS["read"]).text
     path.write_text("paid")
-    assert json.loads(site.tasks("replay", "--all", "--server", "ledger", "--json")[1]) == {"replayed": 1}
+    assert json.loads(site.tasks("replay", "--all", "--server", "ledger", "--json")[1])["replayed"] == 1
     assert site.client.task("invoice-7").result() == b"paid"
     assert site.tasks("show", "invoice-7", "--result") == (0, "paid", "")
 
@@ -122,7 +122,7 @@ def test_options_and_bulk_operations_from_the_shell_and_over_http(site: Site) ->
     assert http.get("/tasks/next/result?wait=30").content == b"9"
     assert http.put("/schedules/s?cron=@yearly&route=ledger.gone&overlap=false").json()["overlap"] is False
     assert "needs ledger.gone" in site.tasks("schedules")[2] and site.client.unschedule("s")
-    assert http.post("/tasks/cancel?server=nobody", headers=operator).json() == {"cancelled": 0}
+    assert http.post("/tasks/cancel?server=nobody", headers=operator).json() == {"cancelled": 0, "left": 0}
 
 
 def test_unique_limit_and_progress_from_the_shell_and_over_http(site: Site) -> None:

@@ -1,4 +1,4 @@
-"""`palm tasks replay --safe`, `delete --failed` and `run-now`. See also `test_model_of_repairs`."""
+"""`palm tasks replay`, `cancel --all`, `delete --failed` and `run-now`. See also `test_model_of_repairs`."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ from palm.tasks import counts
 from palm.tasks.insertion import Insertion
 from palm.tasks.records import encode_try
 from palm.tasks.requests import NewTask, request_for
-from palm.tasks.resuming import replay_safely, resume_tasks
 from palm.tasks.run_now import run_retries_now
 from palm.tasks.table import TaskTable
 from palm.testing import simulate
 from tests.tasks.steps import on_table
 from tests.tasks.table_dispatcher import MemoryDatabase
 from tests.tasks.test_incidents import add_failed, ids, raised, table
-from tests.tasks.test_model_of_repairs import EFFECTS, FAULTS, Steps, palm_tasks
+from tests.tasks.test_model_of_repairs import EFFECTS, FAULTS, Steps, commands_in, palm_tasks
 
 __all__ = ["table"]  # a fixture
 
@@ -70,15 +69,15 @@ def test_safe_replay_says_which_tasks_need_a_decision_and_why(table: TaskTable, 
     add(table, "receipt", "mail.send", after="plain")
     add(table, "total", "mail.send", after=["plain", "lost"])
     add_in_own_transaction(table, "new refund", after="just refunded", when="failed")
-    outcome = run(capsys, "replay --all --safe --server shop")
+    outcome = run(capsys, "replay --all --server shop")
     assert (outcome["replayed"], outcome["with_failed_parent"]) == (4, 1)
     assert list(outcome["unsafe"]) == ["refunded", "just refunded", "lost"]
     assert "'refund'" in outcome["unsafe"]["refunded"] and "at_most_once" in outcome["unsafe"]["lost"]
     assert ids(table, "failed") == {*outcome["unsafe"], "total", "cancelled refund"}
-    assert main(["tasks", "replay", "--safe", "lost", "refunded"]) == 0
-    assert "2 left out as unsafe, each of which needs a decision by id" in capsys.readouterr().err
-    assert run(capsys, "replay --safe plain", 1)["replayed"] == 0
-    assert run(capsys, "replay lost refunded") == {"replayed": 2}
+    assert main(["tasks", "replay", "--safe", "lost", "refunded"]) == 1
+    assert commands_in(capsys.readouterr().err) == ["replay --no-safe refunded", "replay --no-safe lost"]
+    assert run(capsys, "replay plain", 1)["replayed"] == 0
+    assert run(capsys, "replay --no-safe lost refunded")["replayed"] == 3
 
 
 def test_timeout_is_unsafe_unless_its_worker_has_ruled_out_at_most_once(table: TaskTable, capsys) -> None:
@@ -204,8 +203,9 @@ def add_backlog(table: TaskTable, shape: str, count: int) -> None:
 
 
 REPAIRS = {
-    "safe": lambda table: replay_safely(table, table.failed_numbers(), with_dependents=True),
-    "resume": lambda table: resume_tasks(table, table.failed_numbers(), with_dependents=False),
+    "replay": TaskTable.replay_failed,
+    "replay by id": lambda table: table.replay("root", safe=False),
+    "cancel": lambda table: table.replay_failed(safe=False) and table.cancel_all(),
     "delete": TaskTable.delete_failed,
     "run-now": lambda table: run_retries_now(table, "shop", "", None),
     "alert": lambda table: counts.servers_with_only_dependents(table, ["shop"]),

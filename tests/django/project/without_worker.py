@@ -177,7 +177,7 @@ def test_dotted_names_and_the_route_both_select_tasks():
         *("django.run", "shop.tasks.clean", "jobs.count", "jobs.echo")
     ]
     assert [task.id for task in table().latest(function="jobs.echo")] == [echo.id]
-    assert table().cancel_all(function="shop.tasks.clean") == 1
+    assert table().cancel_all(function="shop.tasks.clean") == (1, 0)
     found = {name: (backlog.waiting, backlog.cancelled) for name, backlog in counts.backlogs_by_name(table())}
     assert found == {"django.run": (1, 0), "jobs.count": (1, 0), "jobs.echo": (1, 0), "shop.tasks.clean": (0, 1)}
 
