@@ -87,7 +87,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Messages to {{ $labels.route }} have become dead letters.
-          description: Run `palm dlq` on the machine that sent them.
+          description: Run `palm dlq` on the machine that sent them, or `palm jobs failures` for a named job.
 
       - alert: PalmJobStalled
         expr: max by (route) (palm_job_stalled_seconds) > 600

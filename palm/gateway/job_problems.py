@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, Sequence
 from palm.errors import NoSuchJob
 from palm.named_jobs.job_records import value_sql
 from palm.named_jobs.jobs import JobInfo, NamedJobs
-from palm.named_jobs.stored_records import DirectRecord, RecordKind
+from palm.named_jobs.stored_records import NO_TOTAL_PUBLISHED, DirectRecord, RecordKind
 from palm.ports.journal import Journal
 
 MAX_EXPLAINED_JOBS = 20
@@ -47,6 +47,7 @@ def find_problems(
         return []
     sql = (
         f"SELECT token, state, {value_sql(RecordKind.DIRECT, DirectRecord.REDUCES)} IS NOT NULL, "
+        f"{value_sql(RecordKind.DIRECT, DirectRecord.MERGING)}, "
         "CASE WHEN failed + expired + dead_lettered > 0 THEN "
         "EXISTS (SELECT 1 FROM palm_failures WHERE job = palm_jobs.id AND state = 'failed') END "
         "FROM palm_jobs WHERE namespace = ?"
@@ -57,8 +58,11 @@ def find_problems(
     for job in sorted(suspects, key=lambda job: -job.updated_at):
         if job.token not in stored:  # it has just been deleted
             continue
-        stored_state, is_direct_reduction, has_retriable_messages = stored[job.token]
-        can_retry = bool(has_retriable_messages or job.failed_results) and not is_direct_reduction
+        stored_state, is_direct_reduction, merging, has_retriable_messages = stored[job.token]
+        if is_direct_reduction and job.state == "running":  # it can be retried only once it has ended
+            continue
+        has_final_totals = is_direct_reduction and merging not in (None, NO_TOTAL_PUBLISHED)
+        can_retry = bool(has_retriable_messages or job.failed_results) and not has_final_totals
         is_history = job.state == "finished" and journal.now() - job.updated_at > FINAL_FAILURES_ALERT_S
         if (condition := _condition_of(job, stored_state)) and (can_retry or not is_history):
             problems.append(JobProblem(job, condition, can_retry))

@@ -78,10 +78,10 @@ class JournalView(NamedTuple):
     lock: str = ""
     """Names the sessions that block that read, if they are known."""
     job_problems: Sequence[JobProblem] = ()
-    file: str = ""
-    """The path of an SQLite journal."""
     is_file_lost: bool = False
-    """Whether `error` says that this file was deleted or replaced."""
+    """Whether `error` says that the SQLite file was deleted or replaced."""
+    command_options: Mapping[str, str] = {}
+    """The options that a suggested command needs to find the journal or the dead letters."""
     age_s: float = 0.0
     """The time since the read began."""
 
@@ -141,7 +141,7 @@ class JournalWatch:
         self._file = url.removeprefix("sqlite:///") if url.startswith("sqlite:///") else ""
         self._file_status: os.stat_result | None = None
         """Identifies the file that was read first."""
-        self._view = JournalView(namespace=table.namespace, file=self._file)
+        self._view = JournalView(namespace=table.namespace)
         self._read_at: float | None = None
         self._reading: asyncio.Future[None] | None = None
         self._stale_at = 0.0
@@ -215,7 +215,6 @@ class JournalWatch:
                     namespace=table.namespace,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                     job_problems=find_problems(journal, table.namespace, jobs, self._view.job_problems),
-                    file=self._file,
                 )
                 read_s = time.monotonic() - started_at - journal.network_s
                 self._view = view._replace(retries=self._read_retries(backlogs))

@@ -74,7 +74,7 @@ class DashboardEvents:
         try:
             observation = await self._watch.observe()
             if observation is not self._observation:
-                journal = await self._journal.view()
+                journal = (await self._journal.view())._replace(command_options=self._store.command_options)
                 if not journal.error:  # reading from a failing database would delay the page
                     await self._refresh_letters()
                 data = snapshot(observation, self._watch.totals, self._letters, journal) | {

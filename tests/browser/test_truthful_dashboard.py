@@ -14,11 +14,11 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import Locator, Page, expect
+from playwright.sync_api import Browser, Locator, Page, expect
 
 from palm import Client
 from palm.errors import JobCancelled
-from palm.messaging.dead_letters.file_store import DeadLetter
+from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from tests.browser.conftest import Open
 from tests.gateway.conftest import gateway
@@ -53,6 +53,13 @@ def journal(tmp_path: Path) -> str:
 
 def is_grey(element: Locator) -> bool:
     return bool(element.evaluate("element => element.closest('.stale') !== null"))
+
+
+def run_commands(problem: Locator) -> str:
+    """Paste each command of a problem, and return their output."""
+    runs = [palm(*shlex.split(command)[1:]) for command in problem.locator("code").all_text_contents()]
+    assert runs and all(run.returncode == 0 for run in runs), runs
+    return "".join(run.stdout.decode() for run in runs)
 
 
 def sign_in(tab: Page, token: str) -> None:
@@ -167,17 +174,12 @@ def test_named_jobs_with_problems_get_reasons_and_commands_that_work(
     def problem(name: str) -> Locator:
         return tab.locator(".problem", has_text=f"The named job {name} ")
 
-    def run_commands(name: str) -> str:
-        runs = [palm(*shlex.split(command)[1:]) for command in problem(name).locator("code").all_text_contents()]
-        assert runs and all(run.returncode == 0 for run in runs), runs
-        return "".join(run.stdout.decode() for run in runs)
-
     odd, options = "it's `odd`", ["--journal", journal, "--namespace", "jobs"]
     own.serve(*options)
     with Client(own.endpoint, journal=journal, namespace="jobs") as client:
         for name in "fine", "killed":
             client.run(name, [b"2"], "letters.odd")
-        client.run(odd, [b"1", b"2", b"3"], "letters.odd")
+        client.run(odd, [b"1", b"2", b"3"], "letters.odd", max_failures=None)
         with pytest.raises(OSError, match="share"):
             client.run("broken", broken_source(), "letters.odd")
     with closing(sqlite3.connect(tmp_path / "data/journal.db")) as database, database:
@@ -189,7 +191,8 @@ def test_named_jobs_with_problems_get_reasons_and_commands_that_work(
     expect(problem("broken")).to_contain_text("OSError: the share is gone")
     expect(problem(odd)).to_contain_text(re.compile("2 failures left, including 1 dead letter: .*1 is odd.*3 is odd"))
     expect(tab.locator(".problem")).to_have_count(3)
-    assert "killed" in run_commands("killed") and "share" in run_commands("broken") and "3 is odd" in run_commands(odd)
+    for name, output in ("killed", "stopped"), ("broken", "the share is gone"), (odd, "3 is odd"):
+        assert output in run_commands(problem(name))
     expect(problem(odd)).to_contain_text("has retries to send")
     expect(problem(odd)).not_to_contain_text("dead letter")
 
@@ -202,6 +205,7 @@ def test_dead_letter_alert_counts_the_letters_that_are_left(
     tab = opened(gateway(own, "--journal", journal).url)
     for title in "2 dead letters", "1 dead letter":
         expect(tab.locator("#problems")).to_contain_text(title)
+        assert run_commands(tab.locator("#problems")).count("letters.die") == int(title[0])
         tab.locator("#dead-letters summary").first.click()
         tab.locator("#dead-letters details[open]").get_by_role("button", name="Purge").click()
     expect(tab.locator("#problems")).not_to_contain_text("dead letter")
@@ -266,3 +270,22 @@ def test_form_returns_and_the_page_is_emptied_whenever_a_token_fails(
         expect(tab.locator("#tasks")).to_contain_text("invoice-7")
         end()
         expect_form(reason)
+
+
+def test_letter_without_its_stages_input_is_replayed_only_if_forced(
+    browser: Browser, own: Cluster, tmp_path: Path
+) -> None:
+    """The test opens its own tab, because the shared one accepts every dialog."""
+    store = DeadLetterStore(str(tmp_path / "letters"), "forced")
+    store.save("client", 1, [DeadLetter(0, b"x", ["letters.echo", "letters.shout"], "")])
+    own.serve("--namespace", "forced")
+    with browser.new_page() as tab:
+        tab.goto(gateway(own, "--namespace", "forced").url)
+        tab.locator("#dead-letters summary").click()
+        replay = tab.get_by_role("button", name="Replay")
+        replay.click()  # without a listener, the question is dismissed
+        expect(tab.locator("#notice")).to_contain_text(re.compile("missing.*`palm dlq replay .*--no-resume"))
+        assert len(store.all()) == 1
+        tab.once("dialog", lambda dialog: dialog.accept())
+        replay.click()
+        expect(tab.locator("#notice")).to_have_text("Delivered to letters.echo → letters.shout: X")
