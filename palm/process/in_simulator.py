@@ -229,6 +229,9 @@ def _outside_sandbox(action: Callable[[], Any]) -> Any:
 
 def _result(outcome: Outcome) -> Any:
     if isinstance(outcome, Cancelled):
+        for work in _works():
+            if work.invocation is not None:
+                work.invocation.mark_seen(work.index)
         return iter([b""])  # a cancelled message is abandoned at its next result
     if isinstance(outcome, Threw):
         if outcome.kind == BAD_PAYLOAD:

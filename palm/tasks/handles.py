@@ -108,8 +108,9 @@ class Task(_Handle):
         """Cancel the task. A waiting task will not run.
 
         No later stage starts. A generator is closed at its next `yield`, and a function with `process=True` is killed.
-        Any other function continues, and its result is discarded. It can poll `self.message.cancelled`, and so can the
-        nested functions that it is waiting for. The task is listed as failed, but counted separately.
+        Any other function continues. It can poll `self.message.cancelled`, and so can the nested functions that it is
+        waiting for. If it returns without having seen the cancellation, a replay continues after it. Otherwise it may
+        be half done, and its replay is unsafe. The task is listed as failed, but counted separately.
 
         Returns:
             False if the task had already finished.

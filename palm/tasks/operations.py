@@ -9,7 +9,7 @@ import hashlib
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import tzinfo
 from functools import partial
 from itertools import repeat
@@ -27,6 +27,7 @@ from palm.payloads.marks import remove_marks, tidy_if_json
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, confirmed_reads, journal_timeout
 from palm.runtime.client.route_text import route_text
 from palm.tasks import explanations, workers
+from palm.tasks.async_limit import awaiting_task
 from palm.tasks.checks import checked_tasks
 from palm.tasks.notices import FINISHED_CHANNEL
 from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, TaskOptions, in_chunks, request_for
@@ -229,6 +230,7 @@ class TaskOperations:
         unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
         started_at: float | None = None
         remaining_s = timeout_s
+        waiting = ExitStack()
         try:
             while True:
                 is_stale = False
@@ -244,6 +246,8 @@ class TaskOperations:
                     reason = yield from self.run(partial(explanations.explain, table, stored.info), wake, 0)
                     raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
                 else:
+                    if number is None:
+                        waiting.enter_context(awaiting_task(stored.info.route))
                     number = stored.number
                     if warn is not None and now - started_at >= WAIT_WARNING_S:
                         yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake, 0)
@@ -254,6 +258,7 @@ class TaskOperations:
                 elif not is_stale:
                     yield min(POLL_INTERVAL_S, remaining_s)
         finally:
+            waiting.close()
             if unsubscribe is not None:
                 unsubscribe()
 

@@ -6,11 +6,14 @@ from typing import NamedTuple
 
 from palm.core.route import Stage
 from palm.errors import ApplicationError, FateUnknown, HandlerFailed
+from palm.tasks.cancelled_runs import Note, is_half_done
 from palm.tasks.failed_stage import missing_input
 from palm.tasks.records import NOWHERE, decode_error, parse_queue
 
+_REPEATS_NOTHING = f"(started_at IS NULL AND resume_stage = 0) OR result_count IS NOT NULL OR {Note.NEW_STAGE.is_set}"
+
 FAILED_TASK_COLUMNS = (
-    "number, id, queue, error, resume_stage, resume_payload IS NOT NULL, is_split, replay_from, started_at IS NOT NULL"
+    f"number, id, queue, error, resume_stage, resume_payload IS NOT NULL, is_split, replay_from, {_REPEATS_NOTHING}"
 )
 """The columns of a `FailedTask`. They leave out the payloads, so that thousands of tasks can be read at once."""
 
@@ -26,7 +29,8 @@ class FailedTask(NamedTuple):
     has_stage_input: bool
     is_split: int
     replay_from: str | None
-    has_started: bool
+    repeats_nothing: bool
+    """Whether its stage has never started, or its last one has succeeded after a cancellation."""
 
     @property
     def stage(self) -> Stage:
@@ -51,13 +55,15 @@ class FailedTask(NamedTuple):
         """
         if self.replay_from == NOWHERE:
             return "an at_most_once stage that has finished would run again"
-        if resume and self.is_split and self.position:
+        if resume and self.is_split and self.position and not self.repeats_nothing:
             return f"{self.stage} would run again for all its inputs, some of which may have succeeded"
         return ""
 
     def risk_of_unknown_fate(self) -> str:
-        """Say why an at-most-once stage may have succeeded although the task has failed, or return ""."""
+        """Say why the stage may have had its effect although the task has failed, or return ""."""
         error = decode_error(self.error)
+        if is_half_done(error):
+            return f"it was cancelled while {self.stage} was running, which may be half done"
         if isinstance(error, FateUnknown):
             return "it is at_most_once, and may have succeeded before its process stopped"
         if not isinstance(error, HandlerFailed) or not _may_hide_success(error):
@@ -70,8 +76,7 @@ class FailedTask(NamedTuple):
 
     def _why_input_is_missing(self) -> str:
         route = parse_queue(self.queue).route
-        is_untouched = not self.has_started and not self.position
-        if len(route) == 1 or is_untouched:
+        if len(route) == 1 or self.repeats_nothing:
             return ""
         error = decode_error(self.error)
         missing = missing_input(route, error, self.position, is_split=self.is_split, is_stored=self.has_stage_input)

@@ -14,7 +14,7 @@ from typing import Callable, Collection
 from palm.core.route import Route
 from palm.errors import BadRequest
 from palm.messaging.replay_refused import ReplayRefused
-from palm.tasks import blocking
+from palm.tasks import blocking, cancelled_runs
 from palm.tasks.compensations import compensated_directly, compensated_steps
 from palm.tasks.records import parse_queue
 from palm.tasks.replay_risks import FAILED_TASK_COLUMNS, FailedTask
@@ -91,6 +91,7 @@ class Replay:
             self._compensated |= compensated_directly(tx, batch)
         queued = self._choose(tasks, blocking.failed_parents(tx, batch))
         blocking.drop_start_times(tx, queued & self._chosen)
+        cancelled_runs.before_replay(tx, queued, resume=self._resume, safe=self._safe)
         to_settle = blocking.replay(tx, queued, resumes=self._resume)
         if self._routes != ():
             # Now that the parents are locked, this also finds the dependents that have failed since the plan.

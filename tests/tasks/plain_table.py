@@ -67,6 +67,10 @@ class Task:
     finished_at: float | None = None
     error: type | None = None
     results: tuple[bytes, ...] | None = None
+    may_drop_results: bool = False
+    """Whether they come from a stage that has succeeded after a cancellation, and is not at-most-once."""
+    restarts: bool = False
+    """Whether its last replay was asked to start from the first stage."""
     tries: list[Try] = field(default_factory=list)
     progress: tuple[int, Any] | None = None
     """The stage that has set the value, and the value."""
@@ -246,6 +250,9 @@ class PlainTable:
                 task.start_by, task.due_at = None, self.now
             task.state, task.is_blocked, task.error, task.finished_at = "scheduled", True, None, None
             task.failed_tries = task.crashes = 0
+            task.restarts = not resume
+            if task.may_drop_results and not resume:
+                task.results = None
             if task.replay_from == "start" and not resume:
                 task.stage = 0
             elif task.stage and not resume:
@@ -258,6 +265,7 @@ class PlainTable:
     def start(self, task: Task, dispatcher: str, claim: object) -> None:
         task.state, task.started_at, task.dispatcher, task.claim = "running", self.now, dispatcher, claim
         task.attempts += 1
+        task.restarts = False
         task.has_used_turn = True
 
     def undo_start(self, task: Task) -> None:

@@ -412,7 +412,7 @@ class Namespace:
             _, task = self.held[outcome.claim]
             if task.state == "running":
                 self.apply_outcome(task, outcome)
-            elif isinstance(outcome, Finished) and outcome.is_once:
+            elif isinstance(outcome, Finished) and (outcome.is_once or not task.restarts):
                 self.apply_late_outcome(task, outcome)
             if not (isinstance(outcome, Failed) and outcome.is_running):
                 self.release(outcome.claim)
@@ -484,11 +484,12 @@ class Namespace:
                 plain.undo_start(task)
 
     def apply_late_outcome(self, task: Task, outcome: Finished) -> None:
-        reach("an at-most-once stage finishes after its task")
-        if outcome.next_stage < len(task.route):
-            task.go_to_stage(outcome.next_stage, outcome.results, is_once=True)
+        if outcome.is_once:
+            reach("an at-most-once stage finishes after its task")
+        if outcome.results and outcome.next_stage < len(task.route):
+            task.go_to_stage(outcome.next_stage, outcome.results, outcome.is_once)
             return
-        task.results = outcome.results
+        task.results, task.may_drop_results = outcome.results, not outcome.is_once
         if task.is_unfinished:
             self.plain.finish(task, None)
 

@@ -149,12 +149,12 @@ def test_running_function_sees_that_its_task_was_cancelled(sim: Simulation) -> N
     assert ran() == [task.id, "saw the cancellation"] and task.state == "failed"
 
 
-def test_replay_right_after_cancel_gets_the_result_of_the_new_run(sim: Simulation) -> None:
+def test_replay_right_after_cancel_gets_the_result_of_the_run_in_progress(sim: Simulation) -> None:
     task = sim.client().enqueue("mail.nap", 5)
     sim.run(1)
     task.cancel()
     task.replay()
-    assert task.result() == b"5.0" and ran() == [task.id] * 2 and sim.now > 10
+    assert task.result() == b"5.0" and ran() == [task.id] and sim.now < 10
 
 
 def test_finished_task_expires_and_frees_its_id(sim: Simulation) -> None:

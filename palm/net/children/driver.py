@@ -204,9 +204,9 @@ class WorkerDriver:
     def _cancel(self, work: SubmittedWork, notice: Notice) -> None:
         if notice > work.notice:
             work.notice = notice
-            if self._is_cancellable and notice == Notice.REQUEST:
+            if self._is_cancellable and work.includes_request:
                 self.send(worker.encode_stop_request(work.number))
-            elif self._is_cancellable:
+            if self._is_cancellable and notice >= Notice.CANCEL:
                 self.send(worker.encode_cancel(work.number, interrupt=notice == Notice.INTERRUPT))
 
     def _withdraw_from_pipe(self, is_in_grace_period: bool) -> int:
@@ -265,10 +265,10 @@ class WorkerDriver:
     def _convert_outcomes(
         self, work: SubmittedWork, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
     ) -> Sequence[Any]:
+        if work.has_seen_request:
+            outcomes = [Threw(STOPPED, "", "", may_retry=False)] * len(outcomes)
         if work.notice >= Notice.CANCEL and self._is_cancellable:
             outcomes = [Cancelled() if isinstance(outcome, Threw) else outcome for outcome in outcomes]
-        elif work.has_seen_request:
-            outcomes = [Threw(STOPPED, "", "", may_retry=False)] * len(outcomes)
         return self._codec.convert_outcomes(work.function, batches, outcomes)
 
     def _on_finished(self, finished: Finished) -> None:

@@ -31,6 +31,13 @@ class SubmittedWork:
         self._submitted_at = time.monotonic_ns()
         self._contexts: dict[int, Work] = {}
 
+    @property
+    def includes_request(self) -> bool:
+        """Whether the notice comes with a request to stop, so that the outcome shows if the function has seen it."""
+        if self.notice >= Notice.CANCEL:
+            return any(group.batch.header.is_claimed_task for group in self.messages)
+        return self.notice == Notice.REQUEST
+
     def is_cancelled(self, index: int) -> bool:
         """Implements `palm.runtime.user_code.envelope.Cancellable`, as the next three methods do."""
         return self.notice >= Notice.CANCEL
@@ -39,7 +46,7 @@ class SubmittedWork:
         return self.notice == Notice.REQUEST
 
     def mark_seen(self, index: int) -> None:
-        self.has_seen_request |= self.is_requested(index)
+        self.has_seen_request |= self.includes_request
 
     def postpone_kill(self, index: int) -> bool:
         self.is_cleaning_up = True

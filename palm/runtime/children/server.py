@@ -116,7 +116,7 @@ class _ChildInvocation(Invocation):
         return self._notice() == Notice.REQUEST
 
     def mark_seen(self, index: int) -> None:
-        if self.is_requested(index):
+        if self.is_requested(index) or (self.effect.batch.header.is_claimed_task and self._notice()):
             self.seen = {index, *self.seen}
 
     def postpone_kill(self, index: int) -> bool:
@@ -178,17 +178,18 @@ class ChildServer:
 
     def run(self, function: str, items: list[RunningMessage]) -> list[Any]:
         """Call the named function once with these messages, and return an outcome for each message."""
-        if self.options[function].name_of is None:
-            outcomes = self._runners[function].run(items)
-            for position, item in enumerate(items):
-                if item.invocation.seen:
-                    outcomes[position] = item.invocation.outcome_after_request(item.index, outcomes[position])
-            return outcomes
-        effect = items[0].invocation.effect
-        payload: Any = effect.batch.payloads[items[0].index]  # bytes, unless branches are joined
-        if effect.invoke_id == _QUESTION:
-            return [self._answer(*pickle.loads(payload))]
-        return self._runner(function, self.catalog.options_for(payload)).run(items)
+        runner = self._runners[function]
+        if self.options[function].name_of is not None:
+            effect = items[0].invocation.effect
+            payload: Any = effect.batch.payloads[items[0].index]  # bytes, unless branches are joined
+            if effect.invoke_id == _QUESTION:
+                return [self._answer(*pickle.loads(payload))]
+            runner = self._runner(function, self.catalog.options_for(payload))
+        outcomes = runner.run(items)
+        for position, item in enumerate(items):
+            if item.invocation.seen:
+                outcomes[position] = item.invocation.outcome_after_request(item.index, outcomes[position])
+        return outcomes
 
     def _answer(self, name: str, id: str) -> bytes:
         if id:

@@ -418,13 +418,14 @@ class Envelope:
         becomes true. In a function with `batch`, `self.message.cancelled` is true only if no result is needed.
 
         It also becomes true in a nested call if the function that is waiting for the call is cancelled. If you have
-        read it then, your result may be partial, so that function gets `JobCancelled` instead.
+        read it then, your result may be partial, so that function gets `JobCancelled` instead. Likewise, the stage
+        of a task that has seen it true counts as half done, and only a forced replay runs it again.
         """
-        invocation = self._work.invocation
-        if invocation is not None and invocation.is_requested(self._index):
+        invocation, is_over = self._work.invocation, self._work.is_over(self._index)
+        if invocation is not None and (is_over or invocation.is_requested(self._index)):
             invocation.mark_seen(self._index)
             return True
-        return self._work.is_over(self._index)
+        return is_over
 
     @property
     def progress(self) -> Any:

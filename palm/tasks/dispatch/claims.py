@@ -16,10 +16,11 @@ from typing import Callable, Collection, Iterable, Sequence
 import msgspec
 
 from palm.core.limits import WINDOW_BYTES
-from palm.errors import DeadLettered, FateUnknown
+from palm.errors import DeadLettered, FateUnknown, HandlerFailed, JobCancelled
 from palm.ports.journal import Row, Statement
 from palm.tasks import blocking
-from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
+from palm.tasks.cancelled_runs import Note, mark_half_done
+from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Released, Unstarted
 from palm.tasks.notices import CHECK
 from palm.tasks.pauses import claimed_stages, holding_pauses, paused_targets
 from palm.tasks.queries import Queries, query, together
@@ -74,7 +75,7 @@ their serial numbers, so that this is still known if they are undone, or crash t
 
 _NEXT_STAGE = (
     "resume_stage = ?, resume_payload = ?, is_split = ?, replay_from = COALESCE(?, replay_from), "
-    "failed_tries = 0, crashes = 0, start_by = NULL"
+    f"failed_tries = 0, crashes = 0, start_by = NULL, vetted_at = {-Note.NEW_STAGE.value}"
 )
 _DONE = (
     f"state = 'done', finished_at = ?, due_at = ? + keep_s, {_END_CLAIM}, {GO_HOME}, resume_payload = NULL, "
@@ -381,13 +382,18 @@ class Claims:
     def _end_left_over(self, tx: TaskTransaction, outcomes: Sequence[Outcome]) -> list[int]:
         """End the claims that have crashed, or whose tasks had ended before them. Returns the tasks to settle."""
         by_cause = defaultdict[str, list[ClaimId]](list)
+        stopped = []
         for outcome in outcomes:
             if isinstance(outcome, Failed) and outcome.is_running:  # the claim lasts until its function returns
                 continue
             cause = outcome.cause if isinstance(outcome, Crashed) else PROCESS_DIED
             by_cause[cause].append(outcome.claim.claim_id)
-            if isinstance(outcome, Finished) and outcome.is_once:
+            if isinstance(outcome, Finished):
                 self._store_late_results(tx, outcome)
+            elif _was_stopped(outcome):
+                stopped.append(outcome.claim.claim_id)
+        for serial, numbers in _by_serial(stopped).items():
+            mark_half_done(tx, _are_held(numbers), self._dispatcher, serial)
         released = []
         for cause, claims in by_cause.items():
             released += self.abandon(tx, claims, cause)
@@ -469,16 +475,18 @@ class Claims:
         return final_errors
 
     def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
-        """Commit an at-most-once stage that has finished after a cancellation, so that a replay does not repeat it."""
+        """Commit a stage that has succeeded after a cancellation, so that a replay does not repeat it."""
         values: Sequence[object]
         if outcome.is_final:
-            changes = "result_count = ?, result_form = ?, result = ?"
-            values = len(outcome.results), outcome.form, _packed(outcome.results)
+            changes = "result_count = ?, result_form = ?, result = ?, vetted_at = ?"
+            note = 0 if outcome.is_once else -Note.REPEATABLE_RESULTS.value
+            values = len(outcome.results), outcome.form, _packed(outcome.results), note
         else:
             changes = _NEXT_STAGE
             values = _next_stage(outcome)
         row = *values, self._dispatcher, *outcome.claim.claim_id
-        _update(tx, f"{changes} WHERE state NOT IN ('running', 'done') AND {_IS_HELD}", [row])
+        is_needed = "TRUE" if outcome.is_once else f"NOT ({Note.RESTART.is_set})"
+        _update(tx, f"{changes} WHERE state NOT IN ('running', 'done') AND {is_needed} AND {_IS_HELD}", [row])
         blocking.finish_with_late_results(tx, [outcome.claim.number])
 
     def undo(self, tx: TaskTransaction, claims: Collection[ClaimId]) -> None:
@@ -504,7 +512,7 @@ class Claims:
         return [number for released in tx.run(together(*parts)) for number in released]
 
     def _abandon(self, tx: TaskTransaction, serial: int, numbers: Sequence[int], cause: str) -> Queries[list[int]]:
-        where = f"holder = ? AND claim = ? AND number IN ({', '.join(map(str, numbers))})"
+        where = _are_held(numbers)
         _update(tx, f"claim = claim WHERE {where}", [(self._dispatcher, serial)])  # locks them
         yield from self._count_crashes(tx, cause, f"{_IS_RUNNING} AND {where}", self._dispatcher, serial)
         return (yield from self._release(tx, where, self._dispatcher, serial))
@@ -541,6 +549,7 @@ class Claims:
     def take_over(self, tx: TaskTransaction) -> list[str]:
         """End the claims of the dispatchers that have been removed, and return the ids of their running tasks."""
         ids = tx.run(self._count_crashes(tx, PROCESS_DIED, _IS_ORPHAN, *self._server_key))
+        mark_half_done(tx, _HAS_LOST_HOLDER, tx.namespace)
         tx.run(self._release(tx, _HAS_LOST_HOLDER, tx.namespace))
         return ids
 
@@ -661,6 +670,20 @@ def within_window(ready: Sequence[Row]) -> Sequence[Row]:
         if total >= WINDOW_BYTES:
             return ready[:count]
     return ready
+
+
+def _are_held(numbers: Sequence[int]) -> str:
+    """Return the SQL condition for some claims. Its parameters are their dispatcher and their serial number."""
+    return f"holder = ? AND claim = ? AND number IN ({', '.join(map(str, numbers))})"
+
+
+def _was_stopped(outcome: Outcome) -> bool:
+    """Whether a function may have started, and has neither succeeded nor failed by itself."""
+    if isinstance(outcome, Failed):
+        error = outcome.error
+        has_timed_out = isinstance(error, HandlerFailed) and error.kind == "TimeoutError" and not error.remote_traceback
+        return has_timed_out or isinstance(error, FateUnknown | JobCancelled)
+    return isinstance(outcome, Crashed | Released)
 
 
 def _by_serial(claims: Iterable[ClaimId]) -> dict[int, list[int]]:

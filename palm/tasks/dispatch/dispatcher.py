@@ -450,7 +450,7 @@ class Dispatcher:
                 self._django.mark_if_at_most_once(outcome)
             if type(outcome) is Failed:
                 self._stop_listening_if_refused(outcome.error)
-            self._held.add_outcome(outcome)
+            self._held.outcomes.append(outcome)
 
     def _stop_listening_if_refused(self, error: PalmError) -> None:
         """Leave the listener's connection to the next tasks, if one has failed for lack of a connection."""

@@ -15,7 +15,7 @@ from collections import deque
 from typing import Collection, Mapping
 
 from palm.tasks.dispatch.claims import Claims
-from palm.tasks.dispatch.outcomes import ClaimId, Failed, Finished, Outcome, Released
+from palm.tasks.dispatch.outcomes import ClaimId, Failed, Outcome
 from palm.tasks.transaction import TaskTransaction
 
 
@@ -35,14 +35,6 @@ class HeldClaims:
     def current(self) -> set[ClaimId]:
         """The claims that have not been revoked."""
         return self.ids - self._revoked
-
-    def add_outcome(self, outcome: Outcome) -> None:
-        is_revoked = self._revoked and outcome.claim.claim_id in self._revoked
-        # A function that was told of a cancellation may have returned early, so drop its result. That of an
-        # at-most-once stage is kept, because a replay must not run the stage again.
-        if is_revoked and type(outcome) is Finished and not outcome.is_once:
-            outcome = Released(outcome.claim)
-        self.outcomes.append(outcome)
 
     def on_stored(self) -> None:
         """Forget the outcomes, whose transaction has committed, and the claims that they have ended."""

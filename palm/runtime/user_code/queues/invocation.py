@@ -125,6 +125,8 @@ class Invocation:
 
     def outcome_after_request(self, index: int, outcome: Any) -> Any:
         """Return the outcome, or a failure instead if a request to stop has had an effect on it."""
+        if self.effect.batch.header.is_claimed_task:
+            return Status.UNKNOWN_FATE if index in self.seen and index not in self.timed_out else outcome
         is_dropped = outcome in (Status.CANCELLED, Status.UNKNOWN_FATE) and index in self.unwanted
         if index in self.seen or (is_dropped and index in self.requested):
             return self._outcomes.stopped_failure(method_name_for(self.effect.batch.header), self.attempt(index))

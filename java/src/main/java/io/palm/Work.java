@@ -24,7 +24,7 @@ final class Work {
     private boolean hasSeenRequest;
     /** The thread of a running concurrent call, and whether it should be interrupted. */
     private Thread thread;
-    private boolean isInterrupted;
+    private volatile boolean isInterrupted;
 
     private final List<byte[]> payloads = new ArrayList<>();
     private final List<JobInfo> jobs = new ArrayList<>();
@@ -83,7 +83,7 @@ final class Work {
             CURRENT.set(this);
             int sizeBefore = outcomes.size();
             function.call(payloads.subList(first, end), areJoined, outcomes);
-            if (hasSeenRequest) { // the results may be partial
+            if (hasSeenRequest || isRequested && isInterrupted) { // the results may be partial
                 outcomes.truncate(sizeBefore);
                 for (int i = first; i < end; i++) {
                     Function.writeOutcome(outcomes, Function.FAILED, Failure.STOPPED);
