@@ -242,7 +242,7 @@ def _error_from(fields: dict[str, Any]) -> PalmError:
 
 
 def _shown_fields(error: PalmError) -> dict[str, Any]:
-    hidden = "_classes", "_is_at_most_once"
+    hidden = "_classes", "_is_at_most_once", "_is_half_done"
     return {name: value for name, value in _error_fields(error).items() if name not in hidden}
 
 

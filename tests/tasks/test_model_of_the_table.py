@@ -239,6 +239,7 @@ class Namespace:
         request = request_for(list(route), after=[parent.id for parent in parents], **options)
 
         old_ids = [task.id for task in self.plain.tasks if "@" not in task.id]
+        old_ids = [id for id in old_ids if (owner := self.plain.find(id)) is None or owner.route == route]
         ids = [f"task {next(self.numbers)}" for _ in range(rng.choice([1, 1, 2, 3]))]
         ids = rng.choice([ids, ids, [""] * len(ids), [*ids, rng.choice(old_ids or ids)]])
         new_tasks = [NewTask(id, "", rng.choice([b"1", b"1", b"2"])) for id in ids]
