@@ -22,6 +22,7 @@ from palm.tasks.conditions import IS_UNDECIDED, decide
 from palm.tasks.notices import CHECK
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import parse_queue
+from palm.tasks.states import IS_PAST_KEEP
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column, listed_ids
 
 CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')"
@@ -285,7 +286,7 @@ def finish_with_late_results(tx: TaskTransaction, numbers: Collection[int]) -> N
 def failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, Route]:
     """Return the route of each task that has failed because of a parent, and has one of these tasks as a parent."""
     sql = (
-        "SELECT number, queue FROM palm_tasks WHERE state = 'failed' AND error LIKE ? AND due_at > ? "
+        f"SELECT number, queue FROM palm_tasks WHERE state = 'failed' AND error LIKE ? AND NOT {IS_PAST_KEEP} "
         f"AND number IN (SELECT task FROM {_EDGES} WHERE parent {{numbers}})"
     )
     rows = tx.for_tasks(sql, numbers, f'{{"error": "{DependencyFailed.__name__}"%', tx.now)

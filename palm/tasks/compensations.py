@@ -13,7 +13,7 @@ from palm.tasks.states import is_deleted
 from palm.tasks.transaction import TaskTransaction, first_column
 
 _PARENTS = (
-    "SELECT task, parent, parent < 0 OR ((SELECT state FROM palm_tasks WHERE number = edge.parent) <> 'done' AND "
+    "SELECT task, parent, parent = -task OR ((SELECT state FROM palm_tasks WHERE number = edge.parent) <> 'done' AND "
     "(SELECT MIN(parent) FROM palm_task_dependencies AS unmet WHERE unmet.task = edge.task "
     "AND unmet.parent = edge.parent) IS NULL) FROM palm_task_parents AS edge WHERE task {numbers}"
 )

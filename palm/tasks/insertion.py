@@ -118,7 +118,8 @@ class Insertion:
 
     def _run_with_check(self, tx: Transaction, statements: Sequence[Statement]) -> None:
         """Look up the ids in the insert's round trip. Coming after it, the query also sees concurrent insertions."""
-        TaskTransaction(tx, self._dialect, self._namespace).prefer_indexes()
+        if self._dialect == "postgresql":
+            TaskTransaction(tx, self._dialect, self._namespace).prefer_indexes()
         batch = [(sql, rows[0]) for sql, rows in statements if len(rows) == 1]
         for sql, rows in statements:
             if len(rows) > 1:  # only the deletion of expired tasks, which may come first
@@ -131,8 +132,10 @@ class Insertion:
         """Return the query for the tasks that have one of the `given_ids`, but another route or priority."""
         assert self._request.enqueuers is not None, "the user has chosen the ids"
         enqueuer = next(iter(self._request.enqueuers.ids), "")
-        values = [self._namespace, enqueuer, self._namespace, self._request.queue.key, time.time()]
-        return _id_lookup_sql(self._dialect), [*values, json.dumps(self.given_ids, ensure_ascii=False)]
+        is_single = len(self.given_ids) == 1
+        ids = self.given_ids[0] if is_single else json.dumps(self.given_ids, ensure_ascii=False)
+        values = [self._namespace, enqueuer, self._namespace, self._request.queue.key, time.time(), ids]
+        return _id_lookup_sql(self._dialect, is_single), values
 
     def check_ids(self, found: Sequence[Row]) -> None:
         """Raise TaskIdInUse if a row of `id_lookup` has another route, unless a task is repeating its own call."""
@@ -230,13 +233,12 @@ class Insertion:
 
 
 @cache
-def _id_lookup_sql(dialect: Dialect) -> str:
-    numbers = (
-        "SELECT (SELECT number FROM palm_tasks WHERE namespace = ? AND id = listed.value AND queue <> ? "
-        f"AND NOT {IS_PAST_KEEP}) FROM {listed_ids(dialect, '?')}"
-    )
-    is_listed = f"IN ({numbers})" if dialect == "sqlite" else f"= ANY(ARRAY({numbers}))"
-    return (
-        "SELECT id, queue, metadata, number > (SELECT number FROM palm_tasks WHERE namespace = ? AND id = ?) "
-        f"AS is_newer FROM palm_tasks WHERE number {is_listed}"
-    )
+def _id_lookup_sql(dialect: Dialect, is_single: bool) -> str:
+    """Return the query of `Insertion.id_lookup`. Its last parameter is one id, or else a JSON list of them."""
+    is_newer = "number > (SELECT number FROM palm_tasks WHERE namespace = ? AND id = ?)"
+    select = f"SELECT id, queue, metadata, {is_newer} AS is_newer FROM palm_tasks WHERE"
+    has_id = f"namespace = ? AND queue <> ? AND NOT {IS_PAST_KEEP} AND id ="
+    if is_single:
+        return f"{select} {has_id} ?"
+    numbers = f"SELECT (SELECT number FROM palm_tasks WHERE {has_id} listed.value) FROM {listed_ids(dialect, '?')}"
+    return f"{select} number IN ({numbers})" if dialect == "sqlite" else f"{select} number = ANY(ARRAY({numbers}))"

@@ -35,10 +35,10 @@ def is_not_needed(is_enqueuer_stored: str = "enqueuer.due_at <> 0") -> str:
     """Return the SQL condition for a task that no other task keeps.
 
     An unfinished task keeps those in its `after=`. A task also keeps its steps (see `palm.tasks.enqueuers`) while it is
-    unfinished, or can be replayed and meets the condition `is_enqueuer_stored`.
+    unfinished, or has failed and meets the condition `is_enqueuer_stored`.
     """
     edges = "NOT EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent ="
-    can_be_replayed = f"state <> 'done' AND COALESCE(replay_from, '') <> 'nowhere' AND ({is_enqueuer_stored})"
+    can_be_replayed = f"state <> 'done' AND ({is_enqueuer_stored})"
     return (
         f"({edges} palm_tasks.number "
         "AND (SELECT finished_at FROM palm_tasks AS child WHERE child.number = edge.task) IS NULL) "

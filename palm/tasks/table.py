@@ -80,7 +80,7 @@ class Cancellation(NamedTuple):
 
 
 class Deletion(NamedTuple):
-    """How many failed tasks were deleted, and how many were kept for the unfinished tasks that follow them."""
+    """How many failed tasks were deleted, and how many were kept because other tasks need them."""
 
     deleted: int
     kept: int
@@ -297,7 +297,8 @@ class TaskTable:
     ) -> Deletion:
         """Delete the failed tasks that match, except cancelled ones.
 
-        A task that an unfinished one lists in `after` is kept. Its id would be free, so a saga would add it again.
+        A task is kept if an unfinished one lists it in `after`, or if it is a step of a task that may run again. Its id
+        would be free, so a saga would add it again.
         """
         # The update locks the rows, and leaves out those that have been replayed in the meantime.
         lock = "UPDATE palm_tasks SET needs_check = needs_check WHERE state || '' = 'failed' AND number {numbers}"
@@ -309,11 +310,14 @@ class TaskTable:
         for batch in batches(numbers):
             with self.transaction() as tx:
                 failed = first_column(tx.for_tasks(f"{lock} RETURNING number", batch))
-                to_delete = first_column(tx.for_tasks(unneeded, set(failed) - unrecorded))
-                watched = _delete(tx, to_delete) if to_delete else []
+                left, watched = set(failed), []
+                # Deleting an enqueuer frees its steps, which are newer, and so are not in an earlier batch.
+                while to_delete := first_column(tx.for_tasks(unneeded, left - unrecorded)):
+                    watched += _delete(tx, to_delete)
+                    left.difference_update(to_delete)
             self.settle(watched)
-            deleted += len(to_delete)
-            kept += len(failed) - len(to_delete)
+            deleted += len(failed) - len(left)
+            kept += len(left)
         return Deletion(deleted, kept)
 
     def pause(self, target: str = "") -> None:

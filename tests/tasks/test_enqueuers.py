@@ -44,6 +44,11 @@ class Orders(palm.RegisteredServer):
         if WORLD["order"] == "fails":
             raise ValueError("no parcel")
 
+    def charge_and_ship(self, payload: bytes) -> None:
+        charge = self.enqueue("orders.charge", id=f"{self.message.id}/charge", keep=KEEP_S)
+        self.enqueue("orders.charge", id=f"{self.message.id}/ship", after=charge, keep=KEEP_S)
+        self._end()
+
     def mix_up(self, id: str) -> None:
         self.enqueue("orders.charge", id=id)
         self.enqueue("orders.refund", id=id)
@@ -122,6 +127,34 @@ def test_step_is_deleted_once_its_failed_enqueuer_is_gone(sim: Simulation, end: 
         order.delete()
     sim.run(15)
     assert not sim.journal.peek("SELECT 1 FROM palm_tasks WHERE id = 'order-7/charge'")
+
+
+def test_bulk_deletion_keeps_a_failed_step_unless_it_also_deletes_the_enqueuer(sim: Simulation) -> None:
+    WORLD.update(order="fails", is_declined=True)
+    table = (client := sim.client())._tasks.table
+    client.enqueue("orders.place", ["order-7/charge"], id="order-7")
+    sim.run(5)
+    assert client._use_journal(lambda: table.delete_failed(function="orders.charge")) == (0, 1)
+    assert client._use_journal(table.delete_failed) == (2, 0)
+
+
+def test_bulk_cancel_includes_a_task_that_has_steps(sim: Simulation) -> None:
+    client = sim.client()
+    order = client.enqueue("orders.place", ["order-7/charge"], id="order-7")
+    sim.run(1)
+    client._use_journal(client._tasks.table.cancel_all)
+    assert order.info().is_cancelled
+
+
+def test_replay_of_a_kept_step_revives_the_steps_that_failed_because_of_it(sim: Simulation) -> None:
+    WORLD["is_declined"] = True
+    client = sim.client()
+    client.enqueue("orders.charge_and_ship", id="order-7")
+    sim.run(12)
+    WORLD["is_declined"] = False
+    client.task("order-7/charge").replay()
+    sim.run(12)
+    assert RUNS == {"order-7/charge": 2, "order-7/ship": 1}
 
 
 @pytest.mark.parametrize("is_signed", [True, False])

@@ -105,6 +105,7 @@ def test_sender_without_a_journal_is_refused(tmp_path: Path, monkeypatch, capsys
         ]:
             with pytest.raises(BadRequest, match=advice):
                 method(*arguments)
+    assert main(["tasks", "enqueue", "shop.ship", "4"]) != 0 and "no journal is configured" in capsys.readouterr().err
     assert not list(tmp_path.rglob("journal*"))
 
 
