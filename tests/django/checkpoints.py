@@ -148,6 +148,7 @@ def message(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """The running task's message. Both databases have the table `items`."""
     message = SimpleNamespace(_show_progress=lambda value: json.dumps(value).encode(), progress=None)
     message.set_progress = partial(setattr, message, "progress")
+    message._set_checkpoint = lambda encoded: message.set_progress(json.loads(encoded))
     monkeypatch.setattr(progress, "CURRENT", SimpleNamespace(get=lambda: message))
     monkeypatch.setattr(progress, "current", lambda: message)
     for alias in ALIASES:
