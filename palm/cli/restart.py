@@ -10,7 +10,9 @@ from palm.cli.cluster import add_client_options, open_client
 from palm.cli.options import name, seconds
 from palm.cli.output import print_notice
 from palm.cli.parser import CommandParser
-from palm.runtime.client.restarting import Restart, restart
+from palm.core.message import Instance
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.restarting import EXIT_WAIT_NS, Restart, restart, wait_for_exits
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -25,7 +27,7 @@ def add_arguments(parser: CommandParser) -> None:
         type=seconds,
         default=300.0,
         metavar="S",
-        help="seconds that each new worker may take to start (default: %(default)g)",
+        help="seconds to wait for each new worker to start, and in all for the old ones to exit (default: %(default)g)",
     )
     add_client_options(parser)
 
@@ -33,10 +35,24 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Restart a server's instances one at a time. Returns exit code 0 if all were replaced, and 1 otherwise."""
     timeout_ns = round(args.timeout * 1e9)
+
+    async def restart_and_wait(engine: ClientEngine) -> tuple[list[Restart], list[Instance]]:
+        until = engine.host.now() + timeout_ns
+        done = await restart(engine, args.server, args.instance, timeout_ns, _report)
+        if done[-1].error:
+            return done, await wait_for_exits(engine, done, until=0)
+        draining = await wait_for_exits(engine, done, min(until, engine.host.now() + EXIT_WAIT_NS))
+        if {old.peer for old in draining} & {result.old.peer for result in done}:
+            print_notice("restart", "all new workers are serving; waiting for old ones to finish (Ctrl-C is safe)")
+        return done, await wait_for_exits(engine, done, until)
+
     with open_client(args) as client:
-        restarts = client.operate(lambda engine: restart(engine, args.server, args.instance, timeout_ns, _report))
+        restarts, remaining = client.operate(restart_and_wait)
+    for old in remaining:
+        print_notice("restart", f"{old.server} {old.peer} on {old.host} (pid {old.pid}) is still finishing its work")
     if args.json:
-        print(json.dumps([_entry(result) for result in restarts]))
+        peers = {old.peer for old in remaining}
+        print(json.dumps([_entry(result) | {"is_draining": result.old.peer in peers} for result in restarts]))
     return 1 if restarts[-1].error else 0
 
 

@@ -16,6 +16,9 @@ line.
 """
 
 
+DEFAULT_DRAIN_S = 30.0
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
     """The command-line options of a server process, apart from the server class. If `etcd` is empty, the process uses a
@@ -41,7 +44,9 @@ class ServerOptions:
     ca: str = ""
     cert: str = ""
     key: str = ""
-    drain_s: float = 30.0
+    drain_s: float = DEFAULT_DRAIN_S
+    is_drain_explicit: bool = False
+    """Whether the user has set `drain_s`, which then limits a restart too."""
     record: str = ""
     """The path of the file to which timings for `palm calibrate` are appended, or "" to record nothing."""
     allow_files: tuple[str, ...] = ()

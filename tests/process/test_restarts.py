@@ -189,6 +189,55 @@ def test_restart_of_a_plain_run_keeps_its_pid_and_its_store_on_disk(
     assert client.store("plain", timeout=20).get("colour") == b"red"
 
 
+@pytest.mark.parametrize("workers", [(), pytest.param(("--workers", "2"), marks=pytest.mark.long)])
+def test_restarts_go_on_while_old_workers_finish_their_messages(
+    unforked: Cluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: tuple[str, ...]
+) -> None:
+    """The second restart replaces a worker whose predecessor is still busy, and which outlasts that one."""
+    monkeypatch.setenv("GREETING", "hello")
+    name, markers = f"lingering{len(workers)}", [tmp_path / "first", tmp_path / "second"]
+    # The default limit is shortened, so that the messages outlast it.
+    file = Path(write_server(tmp_path, "one"))
+    file.write_text(f"import palm.cli.run; palm.cli.run.DEFAULT_DRAIN_S = 0.2{file.read_text()}")
+    running = unforked.serve("--name", name, *workers, script=str(file))
+    wait_until(lambda: len(pids(client, name)) == (2 if workers else 1), 30, lambda: running.output)
+    with ThreadPoolExecutor() as threads:
+        exports = []
+        for marker in markers:
+            exports.append(threads.submit(client.call, f"{name}.export", bytes(marker), timeout=120))
+            wait_until(marker.exists, 30, lambda: running.output)
+            restarted = unforked.palm("restart", name, "--timeout", "10", "--json")
+            assert restarted.returncode == 0, restarted.stderr
+            assert sum(entry["is_draining"] for entry in json.loads(restarted.stdout)) == 1
+            assert restarted.stderr.count(b"is still finishing its work") == len(exports)
+        if not workers:  # the busy process supervises its successors
+            [crashed] = {one.pid for one in client.instances() if one.server == name and not one.draining}
+            os.kill(crashed, signal.SIGKILL)
+            running.wait_for("a new one starts in")
+            assert client.call(f"{name}.version", b"", timeout=60) == b"one"
+        markers[0].unlink()
+        assert exports[0].result() == b"hello"
+        if not workers:
+            wait_until(
+                lambda: "palm.process.takeover" in psutil.Process(running.pid).cmdline(), 30, lambda: running.output
+            )
+        markers[1].unlink()
+        assert exports[1].result() == b"hello"
+    assert "gave up" not in running.output
+    stop_cleanly(running)
+
+
+def test_restart_keeps_to_an_explicit_drain(made: Cluster, client: Client, tmp_path: Path) -> None:
+    marker = tmp_path / "running"
+    running = made.serve("--name", "hurried", "--workers", "1", "--drain", "0.2", script=write_server(tmp_path, "one"))
+    with ThreadPoolExecutor() as threads:
+        export = threads.submit(client.call, "hurried.export", bytes(marker), timeout=60)
+        wait_until(marker.exists, 30, lambda: running.output)
+        assert made.palm("restart", "hurried").returncode == 0
+        assert isinstance(export.exception(), PalmError)
+    running.wait_for("gave up draining after 0.2 s")
+
+
 @pytest.mark.long
 def test_restart_reaches_separate_commands_and_can_be_repeated(made: Cluster, client: Client, tmp_path: Path) -> None:
     """Two `palm run`s stand for two machines. The second restart is done by the supervisors that the first one left."""

@@ -17,7 +17,7 @@ from palm.process import supervisor, worker
 from palm.process.dev_registry import DevRegistry
 from palm.process.launch import Launch
 from palm.process.replacement import RETRY_BACKOFF
-from palm.process.supervisor import MAX_DRAINING, SupervisorSettings, _Slot, _Supervisor
+from palm.process.supervisor import MAX_DRAINING, Slot, Supervisor, SupervisorSettings
 from tests.support.aio import in_loop
 from tests.support.cluster import is_alive
 
@@ -47,8 +47,8 @@ class Pool:
     def __init__(self, folder: Path, names: str) -> None:
         self.folder = folder
         launch = Launch((sys.executable, "-IS", "-c", WORKER), str(folder), {})
-        self.slots = {name: _Slot(name, launch.with_arguments(name)) for name in names}
-        self.supervisor = _Supervisor([*self.slots.values()], SupervisorSettings(drain_s=0), DevRegistry(("unused",)))
+        self.slots = {name: Slot(name, launch.with_arguments(name)) for name in names}
+        self.supervisor = Supervisor([*self.slots.values()], SupervisorSettings(drain_s=0), DevRegistry(("unused",)))
         (folder / "started").touch()
 
     def touch(self, *names: str) -> None:

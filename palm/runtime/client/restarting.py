@@ -1,12 +1,13 @@
 """The client side of `palm restart`, which replaces a server's instances one after another.
 
 Each instance is asked to start its own replacement. The old instance reports progress in its registry record. Once the
-replacement is serving, the old instance finishes its current work and exits.
+replacement is serving, the old instance finishes its current work and exits. That can take hours, so the restart goes
+on meanwhile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -22,9 +23,11 @@ ANSWER_TIMEOUT_NS = 15_000_000_000
 """How long an instance may take to confirm that it has received a restart request."""
 
 EXIT_TIMEOUT_NS = 120_000_000_000
-"""The extra time that a restart may take, in addition to the start timeout of the replacement instance. If the
-replacement starts, the old instance uses the extra time to finish its work and exit. If the replacement fails to start,
-the extra time is used to stop the replacement.
+"""The time beyond the start timeout in which an instance must have stopped a replacement that has failed to start."""
+
+EXIT_WAIT_NS = 5_000_000_000
+"""The longest time that the next replacement waits for the previous worker to exit. Most exit within this time, so a
+machine usually holds only one extra process.
 """
 
 MAX_SUCCESSOR_AGE_MS = 30_000
@@ -67,10 +70,13 @@ async def restart(
     leave = Leave(request, max(1, start_timeout_ns // 1_000_000))
     earliest_start_ms = engine.host.wall() // 1_000_000 - MAX_SUCCESSOR_AGE_MS
     recent = [other for other in registered if other.server == server and other.started_ms >= earliest_start_ms]
+    exit_wait_ns = min(EXIT_WAIT_NS, start_timeout_ns // (2 * len(chosen)))
     done: list[Restart] = []
     # The leader goes last, so that there is only one election.
     for instance in sorted(chosen, key=lambda other: (other.term, other.started_ms, other.peer)):
         excluded = {other.peer for other in chosen} | {other.new.peer for other in done if other.new is not None}
+        if done:
+            await wait_for_exits(engine, done[-1:], engine.host.now() + exit_wait_ns)
         result = await _restart_instance(engine, instance, leave, excluded, recent)
         if len(chosen) == 1 and result == Restart(instance):  # nothing else will be restarted in its place
             result = Restart(instance, error="it had already exited (see `palm ps`)")
@@ -81,6 +87,21 @@ async def restart(
     if any(_is_preloaded(result.old) or _is_preloaded(result.new) for result in done):
         await _restart_outdated(engine, leave, done, on_done, is_canary=bool(prefix))
     return done
+
+
+async def wait_for_exits(engine: ClientEngine, done: Sequence[Restart], until: int) -> list[Instance]:
+    """Wait for the replaced instances to exit, but not beyond `until`, and return the server's draining instances.
+
+    Those include any that an earlier restart has left.
+    """
+    remaining = [result.old for result in done if result.new is not None]
+    awaited = {old.peer for old in remaining}
+    while True:
+        with suppress(RegistryError):
+            remaining = [other for other in await engine.instances(done[0].old.server) if other.draining]
+        if awaited.isdisjoint(other.peer for other in remaining) or engine.host.now() >= until:
+            return remaining
+        await engine.host.sleep(POLL_INTERVAL_NS)
 
 
 async def _restart_outdated(
@@ -133,7 +154,7 @@ def _check_restartable(instance: Instance) -> None:
 async def _restart_instance(
     engine: ClientEngine, old: Instance, leave: Leave, excluded: Collection[Peer], recent: Collection[Instance]
 ) -> Restart:
-    """Ask the instance `old` to start a replacement, and wait until `old` has left the registry.
+    """Ask the instance `old` to start a replacement, and wait until that has taken over.
 
     `excluded` lists instances that must not be mistaken for the replacement. `recent` lists those that had just
     started when `old` was chosen.
@@ -154,9 +175,10 @@ async def _restart_instance(
             current = instances.get(old.peer)
             new = [other for other in instances.values() if other.peer not in earlier and other.host == old.host]
             status = None if current is None else current.restart
+            is_replaced = current is None or (current.draining and status is not None and status.state == "starting")
+            if new and is_replaced:
+                return Restart(old, max(new, key=lambda other: other.started_ms))
             if current is None:
-                if new:
-                    return Restart(old, max(new, key=lambda other: other.started_ms))
                 # A crashed worker stays registered until its lease ends, by when its successor may be long in place.
                 unclaimed = [other for other in instances.values() if other.peer not in excluded]
                 if not was_asked and any(_may_succeed(old, other) for other in (*recent, *unclaimed)):
