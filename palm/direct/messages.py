@@ -16,9 +16,10 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from palm.connectors.files.formats.conventions import Conventions, Survey
 from palm.connectors.files.formats.csv_cells import Spellings
-from palm.connectors.files.formats.csv_header import CsvHeader
-from palm.connectors.files.formats.csv_rows import FileDecisions, Survey
+from palm.connectors.files.formats.csv_rows import FileDecisions
+from palm.connectors.files.formats.headers import FileHeader
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.direct.splits import InputSplit, Slice, WrittenFile, WrittenTable
 from palm.errors import BadRequest
@@ -127,6 +128,9 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         survey: If it is set, the worker only makes this survey of the split's file.
         known_directories: See `Location`.
         shipping: Set for a shipped job, whose URLs then serve only as names in messages.
+        conventions: The conclusions about the job's files. A client of 0.16.0 sends none.
+        old_files: The files to read without those.
+        inferred_types: The entries of `types` in `options` that are there only for workers of 0.16.0.
         allows_new_chunks: A constant that workers of 0.16.0 read.
     """
 
@@ -149,6 +153,13 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     known_directories: dict[str, bool]
     shipping: Shipping | UnsetType = UNSET  # not None, which workers of 0.16.0 reject
     allows_new_chunks: bool = True
+    conventions: Conventions | None = None
+    old_files: set[bytes] = set()
+    inferred_types: list[str] = []
+
+    def read_options(self) -> ReadOptions:
+        types = {column: name for column, name in self.options["types"].items() if column not in self.inferred_types}
+        return decode_options(self.options | {"types": types})
 
 
 class Failed(Struct, frozen=True):
@@ -211,8 +222,10 @@ class Answer(Struct, kw_only=True):
     findings: list[Finding] = []
     leading_failures: int = 0
     """How many of the failures came before the first message that was delivered, if there is one."""
-    headers: list[CsvHeader] = []
-    """The headers of the CSV files, without those that have the same columns as the one before."""
+    headers: list[FileHeader] = []
+    """The headers of the files, without those that have the same columns as the one before."""
+    conventions: Conventions | None = None
+    """Those of the request, with the worker's additions."""
 
 
 def decode_request(payload: bytes) -> SplitRequest:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from enum import Flag, auto
 
 from palm.core.route import RouteText, parse_route
-from palm.core.text.lines import to_utf8
+from palm.core.text.encodings import decoded
 from palm.errors import BadRequest, Forbidden
 
 
@@ -118,7 +118,7 @@ def read_token(file: str) -> str:
     """Read a token from a file. Raises BadRequest if the file does not contain one."""
     try:
         with open(file, "rb") as stream:
-            token = to_utf8(stream.read()).decode("ascii").strip()
+            token = decoded(stream.read()).encode().decode("ascii").strip()
     except OSError as error:
         raise BadRequest(f"cannot read the token file {file}: {error.strerror}") from error
     except UnicodeDecodeError:  # not chained: the exception holds the file's content

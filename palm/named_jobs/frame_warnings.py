@@ -1,4 +1,4 @@
-"""The warnings that a job's data frames differ from those of pandas, and others that a file's rows can cause.
+"""The warnings that a job's data frames differ from those of pandas.
 
 Sources and sinks report a `Finding` for each column. In a direct job they run in the workers, which cannot know what
 the job has logged, so their answers carry the findings to the client. Only the client turns findings into text.
@@ -16,14 +16,11 @@ import msgspec
 from palm.named_jobs.data_warnings import DataWarnings
 
 # Workers send these kinds, and journals remember them.
-NUMBERS_AS_TEXT = "numbers as text"
-LEADING_ZEROS = "leading zeros"
 MISSING_INTEGERS = "missing integers"
 UNREAD_INDEX = "unread index"
 UNRETURNED_INDEX = "unreturned index"
 UNNAMED_INDEX = "unnamed index"
 TRUNCATED_TIMES = "truncated times"  # only workers of 0.16.0 report it
-REPEATED_HEADER = "repeated header"
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -32,16 +29,12 @@ class Finding(msgspec.Struct, frozen=True):
     Attributes:
         column: The name of the column or index, or "" for an unnamed index.
         type_name: The class to suggest in `types=`, if that option is the remedy.
-        nulls: The texts to suggest in `nulls=`.
-        line: The line of the file, if the cause is one row.
     """
 
     kind: str
     url: str
     column: str
     type_name: str = ""
-    nulls: tuple[str, ...] = ()
-    line: int = 0
 
 
 class FrameWarnings:
@@ -70,11 +63,8 @@ class FrameWarnings:
         self._findings.update({(finding.kind, finding.column): finding for finding in new})
         if self._warnings is None:
             return
-        for finding in new:
-            if finding.kind == LEADING_ZEROS:  # a later file may have only codes that look like numbers
-                self._warnings.suppress(NUMBERS_AS_TEXT, finding.column)
         for (kind, _), group in groupby(new, lambda finding: (finding.kind, finding.url)):
-            if kind in _TEXTS:  # a worker of a later release may know more kinds
+            if kind in _TEXTS:  # a worker of another release may know other kinds
                 by_column = {finding.column: finding for finding in group}
                 self._warnings.warn_of_all(kind, by_column, partial(_describe, by_column))
 
@@ -82,14 +72,6 @@ class FrameWarnings:
 def _describe(by_column: Mapping[str, Finding], columns: Sequence[str]) -> str:
     findings = [by_column[column] for column in columns]
     return f"{findings[0].url} {_TEXTS[findings[0].kind](findings)}"
-
-
-def _numbers_as_text(findings: Sequence[Finding]) -> str:
-    return (
-        "has CSV columns that look numeric, but reach the function as text: "
-        f"{_types_advice(findings)}. This suggestion comes from the first rows, so check it, and declare a column as "
-        "str to keep it text"
-    )
 
 
 def _missing_integers(findings: Sequence[Finding]) -> str:
@@ -128,21 +110,12 @@ def _truncated_times(findings: Sequence[Finding]) -> str:
     )
 
 
-def _repeated_header(findings: Sequence[Finding]) -> str:
-    return (
-        f"repeats its header in line {findings[0].line}, as after joining files with cat, and such lines are read as "
-        "rows: remove them from all files, or read the original files with a glob"
-    )
-
-
 _TEXTS: dict[str, Callable[[Sequence[Finding]], str]] = {
-    NUMBERS_AS_TEXT: _numbers_as_text,
     MISSING_INTEGERS: _missing_integers,
     UNREAD_INDEX: _unread_index,
     UNRETURNED_INDEX: _unreturned_index,
     UNNAMED_INDEX: _unnamed_index,
     TRUNCATED_TIMES: _truncated_times,
-    REPEATED_HEADER: _repeated_header,
 }
 
 
@@ -153,12 +126,8 @@ def _names(findings: Sequence[Finding]) -> str:
 def _types_advice(findings: Sequence[Finding]) -> str:
     """Return the suggested options in the syntax of Python, and in that of a shell."""
     arguments = "types={" + ", ".join(f"{finding.column!r}: {finding.type_name}" for finding in findings) + "}"
-    flags = [_flag("--types", ",".join(f"{finding.column}={finding.type_name}" for finding in findings))]
-    nulls = sorted({null for finding in findings for null in finding.nulls})
-    if nulls:
-        arguments += f", nulls={nulls!r}"
-        flags += [_flag("--nulls", null) for null in nulls]
-    return f"add {arguments} to Files (or `{' '.join(flags)}` to palm job), for a new job in a new folder"
+    flag = _flag("--types", ",".join(f"{finding.column}={finding.type_name}" for finding in findings))
+    return f"add {arguments} to Files (or `{flag}` to palm job), for a new job in a new folder"
 
 
 def _flag(name: str, value: str) -> str:

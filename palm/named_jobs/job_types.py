@@ -181,6 +181,12 @@ class JobTypes:
             return list(self._declared)
         return [] if _is_untyped({"value": self._declared}) else ["value"]
 
+    def without_source(self) -> JobTypes:
+        """Return the types for a reader whose rows the job does not send."""
+        types = JobTypes(self._route, self._describe)
+        types._columns = self._columns
+        return types
+
     def without_declared(self, columns: Sequence[str]) -> JobTypes:
         """Return a copy whose return hint lacks a sink's partition columns, which its schema would otherwise get."""
         types = copy.copy(self)

@@ -298,7 +298,11 @@ class _HintReader:
                 json_name = name
             fields[json_name] = self._pydantic_field(model, name, info, depth + 1)
         self._binary = outer_binary
-        return self._struct(fields, depth)
+        struct = self._struct(fields, depth)
+        if self._is_payload and depth == 0:  # a column with such a name is in use, and must keep it
+            for key in chain.from_iterable(map(_alias_keys, model.model_fields.values())):
+                self.fields.setdefault(key, Field(None, has_default=True))
+        return struct
 
     def _pydantic_field(self, model: Any, name: str, info: Any, depth: int) -> Field:
         field = self.read(info.annotation, depth)._replace(has_default=not info.is_required())
@@ -310,8 +314,20 @@ class _HintReader:
 
     def _struct(self, fields: dict[str, Field], depth: int) -> ColumnType:
         if depth == 0:
-            self.fields |= fields
+            for name, field in fields.items():  # the classes of a union may give one name different types
+                known = self.fields.get(name, field)
+                is_same = known.type == field.type
+                self.fields[name] = Field(
+                    field.type if is_same else None, known.is_nullable or field.is_nullable, field.has_default
+                )
         return {name: field.type for name, field in fields.items()}
+
+
+def _alias_keys(info: Any) -> list[str]:
+    """Return the keys from which a pydantic field with `AliasChoices` or `AliasPath` may be read."""
+    choices = getattr(info.validation_alias, "choices", [info.validation_alias])
+    keys = [getattr(choice, "path", [choice])[0] for choice in choices]
+    return [key for key in keys if isinstance(key, str)]
 
 
 def _has_own_conversion(model: Any, name: str, info: Any, is_payload: bool) -> bool:

@@ -1,7 +1,6 @@
-"""Compares a row that its function has rejected with the way in which pandas, Python and BigQuery export JSON.
+"""Corrects a row that its function has rejected because it has whole numbers such as `2.0`, as pandas exports them.
 
-Only whole numbers such as `2.0` are corrected, unless pydantic's strict mode refuses them. The other differences get
-advice. Valid rows never reach this module.
+pydantic's strict mode still refuses those. Valid rows never reach this module.
 """
 
 from __future__ import annotations
@@ -16,41 +15,38 @@ from typing import Any, Callable, NamedTuple
 import msgspec
 
 from palm.payloads import marks
-from palm.payloads.column_types import ColumnType, field_of_hint, kind_of
 from palm.payloads.pydantic.codec import holds_model, strictness_check, wants_pydantic
 from palm.payloads.values import ValueCodec
 
 _EXACT_FLOAT_LIMIT = 2**53
 """From this magnitude on, a float may be a rounded integer."""
-_MAX_NAMED_FIELDS = 5
 
 _STRING = re.compile(r'"(?:[^"\\]|\\.)*+"?')
 _NON_FINITE = re.compile(r"(?:^|[:,\[])\s*+(NaN|-?Infinity)\s*+(?:$|[,\]}])")
-_INTEGER = re.compile(r"-?[0-9]+")
 
 
 class Review(NamedTuple):
-    """The row with integers in place of its whole floats, or None if it has none, and any advice on other values."""
+    """The row with integers in place of its whole floats, or None if it has none, and any advice on invalid JSON."""
 
     corrected: bytes | None
-    advice: str
+    advice: str = ""
 
 
 def review_row(payload: bytes, codec: ValueCodec) -> Review:
     """Examine a payload that a JSON codec has rejected."""
     walk = _Walk()
     try:
-        row = walk.visit(original := marks.parse_suffixed(payload), _expected_by(codec), "$")
+        row = walk.visit(original := marks.parse_suffixed(payload), _expected_by(codec))
     except (ValueError, RecursionError):
         return Review(None, describe_non_finite(payload.decode(errors="replace")))
     if not walk.has_corrected:
-        return Review(None, walk.advice())
+        return Review(None)
     for name, has_refused_float in _strictness_checks(codec).items():
         if name is None and has_refused_float(payload):
-            return Review(None, walk.advice())
+            return Review(None)
         if name is not None and name in row and has_refused_float(marks.write_suffixed(original[name])):
             row[name] = original[name]  # the others stay corrected, so that the error names this argument
-    return Review(marks.write_suffixed(row), walk.advice())
+    return Review(marks.write_suffixed(row))
 
 
 def describe_non_finite(text: str) -> str:
@@ -68,14 +64,10 @@ def describe_non_finite(text: str) -> str:
 class _Expected:
     """The values that a type hint allows at one position. JSON Schema describes both msgspec's and pydantic's types."""
 
-    def __init__(
-        self, schemas: list[Any], definitions: marks.Json, column_type: ColumnType, *, is_pydantic: bool
-    ) -> None:
+    def __init__(self, schemas: list[Any], definitions: marks.Json) -> None:
         self.members: dict[str | int | None, _Expected] = {}
         self._schemas = list(marks.schema_members(schemas, definitions))
         self._definitions = definitions
-        self._column_type = column_type
-        self._is_pydantic = is_pydantic
         self._named: set[str | int] = set()
         kinds = set()
         for schema in self._schemas:
@@ -84,12 +76,10 @@ class _Expected:
             if schema.get("type") == "integer" or int in map(type, schema.get("enum", ())):
                 kinds.add("integer")
         self.needs_integer = "integer" in kinds and kinds.isdisjoint({"number", "decimal"})
-        self.rejects_quoted_integer = self.needs_integer and "string" not in kinds and not is_pydantic
-        self.needs_time = kind_of(column_type) == "timestamp"  # msgspec's schema calls it a string
-        self._needs_visit = self.needs_integer or self.needs_time or not kinds.isdisjoint({"object", "array"})
+        self._needs_visit = self.needs_integer or not kinds.isdisjoint({"object", "array"})
 
     def has_items_to_visit(self) -> bool:
-        """Whether an array here can hold an integer or a time. A vector of floats cannot, and may be long."""
+        """Whether an array here can hold an integer. A vector of floats cannot, and may be long."""
         return bool(self._named) or self.member(0)._needs_visit
 
     def member(self, key: str | int) -> _Expected:
@@ -104,12 +94,7 @@ class _Expected:
         return self.members.get(name) or self._add(name, [marks.property_schema(one, name) for one in self._schemas])
 
     def _add(self, key: str | int | None, schemas: list[Any]) -> _Expected:
-        column_type: ColumnType = None
-        if isinstance(self._column_type, dict):
-            column_type = self._column_type.get(str(key))
-        elif isinstance(self._column_type, list):
-            column_type = self._column_type[0]
-        self.members[key] = _Expected(schemas, self._definitions, column_type, is_pydantic=self._is_pydantic)
+        self.members[key] = _Expected(schemas, self._definitions)
         return self.members[key]
 
 
@@ -130,7 +115,7 @@ def _expected_by_hint(hint: Any) -> _Expected:
             schema = import_module("pydantic").TypeAdapter(hint).json_schema()
         else:  # its only custom types are subclasses of times
             schema = msgspec.json.schema(hint, schema_hook=lambda _: {"type": "string"})
-    return _Expected([schema], schema.get("$defs", {}), field_of_hint(hint).type, is_pydantic=is_pydantic)
+    return _Expected([schema], schema.get("$defs", {}))
 
 
 @lru_cache(maxsize=256)
@@ -145,33 +130,20 @@ class _Walk:
 
     def __init__(self) -> None:
         self.has_corrected = False
-        self._problems: dict[str, None] = {}
 
-    def visit(self, value: Any, expected: _Expected, field: str) -> Any:
+    def visit(self, value: Any, expected: _Expected) -> Any:
         """Return the value with its corrections."""
         kind = type(value)
         if kind is dict:
-            return {name: self.visit(item, expected.member(name), name) for name, item in value.items()}
+            return {name: self.visit(item, expected.member(name)) for name, item in value.items()}
         if kind is list and expected.has_items_to_visit():
             if set(map(type, value)) == {int}:  # such as thousands of token ids, which need no correction
                 return value
-            return [self.visit(item, expected.member(index), field) for index, item in enumerate(value)]
+            return [self.visit(item, expected.member(index)) for index, item in enumerate(value)]
         if kind is msgspec.Raw and expected.needs_integer and (whole := _whole_number(value)) is not None:
             self.has_corrected = True
             return whole
-        if kind is str and expected.rejects_quoted_integer and _INTEGER.fullmatch(value):
-            self._problems[f"{field!r:.80} is a quoted integer"] = None
-        if kind is str and expected.needs_time and value.endswith(" UTC"):
-            self._problems[f"{field!r:.80} is a time that ends in UTC"] = None
         return value
-
-    def advice(self) -> str:
-        if not self._problems:
-            return ""
-        return (
-            f"{' and '.join(list(self._problems)[:_MAX_NAMED_FIELDS])}, as in BigQuery's JSON: export the table as "
-            "Parquet or CSV, or declare such fields as str and convert them in the function"
-        )
 
 
 def _whole_number(raw: msgspec.Raw) -> int | None:

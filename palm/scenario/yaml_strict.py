@@ -15,7 +15,7 @@ from typing import Iterator, Mapping, NoReturn
 
 import yaml
 
-from palm.core.text.lines import decoded
+from palm.core.text.encodings import decoded
 from palm.errors import ScenarioError, did_you_mean
 
 MAX_BYTES = 1 << 20

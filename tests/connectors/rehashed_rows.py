@@ -28,6 +28,7 @@ def sources(folder: Path) -> list[Files]:
         Files(folder / "in.paths.csv", types={"path": Path, "count": int}),
         Files(folder / "in.prices.csv", types={"colour": Colour, "price": Decimal}),
         Files(folder / "in.parquet"),
+        Files(folder / "in.joined.csv", types={"price": float}),
     ]
 
 

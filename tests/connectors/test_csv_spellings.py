@@ -129,7 +129,7 @@ def test_header_names_match_regardless_of_case_and_spaces(tmp_path):
     [
         (["1,5", "-0,125", "1.234,56", "1 234,5", "1,250"], [1.5, -0.125, 1234.56, 1234.5, 1.25]),
         (["1,250", "1,234.56", "1,234,567", "1'234.5", "1.250"], [1250, 1234.56, 1234567, 1234.5, 1.25]),
-        (["1.250", "3"], [1.25, 3]),
+        (["1.250", "3.5"], [1.25, 3.5]),
     ],
 )
 def test_numbers_are_read_with_the_separator_of_their_column(cells, expected, tmp_path):
@@ -181,17 +181,6 @@ def test_an_ambiguous_date_fails_until_its_format_is_named(cell, format, tmp_pat
     assert column(tmp_path, date, [cell], date_format=format) == ["2024-01-02"]
 
 
-@pytest.mark.parametrize(
-    ("content", "text", "warning"),
-    [
-        ("a\né\n".encode("utf-8-sig"), "é", None),
-        ("a\né\n".encode("cp1252"), "é", None),
-        ("a\né\né\n".encode(), "é", "looks like UTF-8, and is read as such"),
-        ("a\né\n".encode("utf-16-le"), "é", "looks like UTF-16-LE, and is read as such"),
-        (f"a\n{'x' * SAMPLE_BYTES}\né\né\n".encode(), "Ã©", "looks like UTF-8 in line 3, but is read with"),
-    ],
-    ids=["bom", "legacy", "utf-8", "utf-16", "late utf-8"],
-)
-def test_a_doubt_about_the_named_encoding_gives_one_warning(content, text, warning, tmp_path, caplog):
-    assert records(tmp_path / "a.csv", content, encoding="cp1252")[-1] == {"a": text}
-    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+@pytest.mark.parametrize(("encoding", "text"), [("utf-8-sig", "é"), ("utf-16", "é"), ("cp1252", "é"), ("utf-8", "Ã©")])
+def test_only_a_byte_order_mark_overrules_the_named_encoding(encoding, text, tmp_path):
+    assert records(tmp_path / "a.csv", "a\né\n".encode(encoding), encoding="cp1252") == [{"a": text}]

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 import palm
 from palm.cli import job, named_job
 from palm.cli.parser import CommandParser
-from palm.connectors.files.formats.csv_header import CsvHeader
+from palm.connectors.files.formats.headers import FileHeader
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.header_check import HeaderCheck
 from palm.errors import MessageFailed
@@ -70,10 +70,6 @@ class Stock(palm.RegisteredServer):
 
     def visit(self, visit: Visit) -> Visit:
         return visit
-
-    @palm.rpc
-    def visit_as_text(self, id: str, at: str) -> Visit:
-        return Visit(int(id), datetime.fromisoformat(at.replace(" UTC", "Z")))
 
     def parse(self, line: str) -> dict:
         return {"name": json.loads(line)["name"]}
@@ -142,11 +138,11 @@ def test_only_a_missing_column_is_reported_once_even_on_a_later_night(jobs):
     jobs.run(name="nightly", incremental=True)
     assert not jobs.warnings
     first.unlink()
-    jobs.write("4.csv", "name,amount\na,1\n")
+    jobs.write("4.csv", "name\na\n")
     jobs.run(name="nightly", incremental=True)
     [warning] = jobs.warnings
-    assert all(name in warning for name in ("'1.csv'", "'4.csv'", "'count'", "'amount'"))
-    jobs.write("5.csv", "name,amount\na,1\n")
+    assert all(name in warning for name in ("'1.csv'", "'4.csv'", "'count'"))
+    jobs.write("5.csv", "name\na\n")
     jobs.run(name="nightly", incremental=True)
     assert not jobs.warnings
 
@@ -158,7 +154,7 @@ def test_missing_columns_do_not_depend_on_the_order_of_answers_or_on_restarts(fi
     for file in data.draw(st.permutations(list(unread))):
         warnings = DataWarnings("job", [(0, *record) for record in journal.items()])
         check = HeaderCheck("in", ReadOptions(), warnings)
-        check.add([CsvHeader(file, unread.pop(file), ())])
+        check.add([FileHeader(file, unread.pop(file), ())])
         check.choose_first(lambda first: any(other < first for other in unread))
         journal.update(warnings.unsaved())
     reported = {column for column in "abcd" if warnings.has_warned("missing column in", column)}
@@ -182,15 +178,13 @@ def test_command_takes_columns():
 @pytest.mark.parametrize(
     "part", ["name,count\na,1\n", '\ufeff"Name";"note"\r\n"a";"Name"\r\n', "name,note\nname,a\n", "name, note\na, b\n"]
 )
-def test_repeated_header_is_reported_with_its_line(jobs, part):
+def test_repeated_header_is_skipped(jobs, part):
     jobs.write("clean.csv", part)
     jobs.write("joined.csv", part * 3)
     renamed = {"skip_lines": 1, "columns": ["name", "other"]}
     for function, options in ("copy", {}), ("untyped", {}), ("frame", {}), ("copy", renamed):
-        jobs.run("clean.csv", f"stock.{function}", **options)
-        assert not any("header in" in text for text in jobs.warnings)
-        assert len(jobs.run("joined.csv", f"stock.{function}", **options)) + len(jobs.errors) == 5
-        assert sum("repeats its header in line 3" in text for text in jobs.warnings) == 1
+        clean = jobs.run("clean.csv", f"stock.{function}", **options)
+        assert (jobs.run("joined.csv", f"stock.{function}", **options), jobs.errors) == (clean * 3, [])
 
 
 @pytest.mark.parametrize("function", ["copy", "awaited", "batched", "in_child", "by_name"])
@@ -309,23 +303,22 @@ def test_function_of_bytes_still_gets_a_parquet_gzip_file_whole(jobs):
     assert jobs.run("", "stock.size") == [path.stat().st_size]
 
 
-def test_nan_is_named_unless_it_is_text(jobs):
+def test_nan_is_named_unless_it_is_text_or_fills_an_optional_field(jobs):
     lines = "".join(json.dumps({"name": "a", "count": count}) + "\n" for count in (math.nan, -math.inf))
     jobs.write("a.json", lines)
     jobs.write("b.jsonl", lines + '{"name": ", NaN,", count: 1}')
-    jobs.run()
-    assert sorted("export null" in error for error in jobs.errors) == [False, True, True, True]
+    assert jobs.run() == [{"name": "a", "count": None}] * 2
+    assert sorted("export null" in error for error in jobs.errors) == [False, True, True]
+    jobs.run("b.jsonl", "stock.untyped")
+    assert sorted("export null" in error for error in jobs.errors) == [False, True, True]
     assert jobs.run("a.json", "stock.parse", format="lines") == [{"name": "a"}] * 2
 
 
-def test_error_for_json_of_bigquery_names_its_fields_and_remedies(jobs):
-    jobs.write("a.jsonl", '{"id":"7","at":"2026-12-01 08:30:00.25 UTC","note":"noon UTC"}')
-    jobs.run("a.jsonl", "stock.visit")
-    assert "; 'id' is a quoted integer and 'at' is a time that ends in UTC, as in BigQuery" in jobs.errors[0]
+def test_json_of_bigquery_is_read_like_its_csv(jobs):
     jobs.write("a.jsonl", '{"id":"7","at":"2026-12-01 08:30:00.25 UTC"}')
     jobs.write("a.csv", "id,at\n7,2026-12-01 08:30:00.25 UTC\n")
     expected = [{"id": 7, "at": "2026-12-01T08:30:00.250000Z"}]
-    assert jobs.run("a.csv", "stock.visit") == jobs.run("a.jsonl", "stock.visit_as_text") == expected
+    assert jobs.run("a.csv", "stock.visit") == jobs.run("a.jsonl", "stock.visit") == expected
 
 
 @pytest.mark.parametrize("text", ['say "hi"', '5", thin', 'disk 5"', 'two\n"lines"'])

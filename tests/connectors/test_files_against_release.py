@@ -23,7 +23,7 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 
 from palm import Client
-from tests.connectors import rehashed_rows
+from tests.connectors import nightly_sums, rehashed_rows
 from tests.connectors.generation import generated
 from tests.released.stored import file_jobs, parquet_job
 from tests.released.trees import COMMITS, PREVIOUS, released, releases_since
@@ -123,8 +123,8 @@ def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tm
         else:
             # Limit in docs/sources-and-sinks.md: "Detection can misread a file, such as a single column whose name
             # contains `|`, so pass `delimiter` if you know it."
-            # Limit in docs/sources-and-sinks.md: "If nothing in the file suggests decimal commas, `1.250` has a
-            # decimal point, except in an `int` column, where it fails."
+            # Limit in docs/sources-and-sinks.md: "With other delimiters, `1.250` has a decimal point if nothing in the
+            # file suggests decimal commas, except in an `int` column, where it fails."
             assert new in (old, right)
 
 
@@ -172,6 +172,7 @@ def test_position_stays_valid_for_rows_that_the_release_sent_with_other_values(r
     (tmp_path / "in.csv").write_text("colour,count\n" + "".join(rows))
     (tmp_path / "in.paths.csv").write_text("path,count\na/b,1\na/b,\na/b,1 000\n")
     (tmp_path / "in.prices.csv").write_text("colour,price\nblue,1.5 \nred,\n")
+    (tmp_path / "in.joined.csv").write_text("id;price\n1;1.250\nid;price\n2;NA\n")
     ticks, clock = [1, 1000, 1001, 10**9, 86_400 * 10**9 - 1, None], pyarrow.time64("ns")
     columns = {
         "at": pyarrow.array(ticks, clock),
@@ -186,6 +187,27 @@ def test_position_stays_valid_for_rows_that_the_release_sent_with_other_values(r
         os.utime(file, (1, 1))
     for source, position in zip(rehashed_rows.sources(tmp_path), json.loads(stored), strict=True):
         assert rehashed_rows.last_position(source, position)["checksum"] == position["checksum"]
+
+
+@pytest.mark.long
+@against_previous
+@pytest.mark.parametrize("has_old_worker", [False, True])
+def test_csv_columns_stay_text_only_in_a_job_that_the_release_began(released, tmp_path, has_old_worker):
+    program = shutil.copy(nightly_sums.__file__, Path(released).parent)
+    (tmp_path / "1.csv").write_text("a,b\n120,5\n")
+    with cluster() as real:
+        arguments = "run", f"{program}:Sums", "--name", "sums", "--allow-files", str(tmp_path)
+        if not has_old_worker:
+            arguments = "run", f"{nightly_sums.__file__}:Sums", *arguments[2:]
+        real.start(*arguments, script=released if has_old_worker else "").wait_for("serves at")
+        environment = os.environ | {"PYTHONPATH": str(Path(released).parent)}
+        subprocess.run([sys.executable, "-P", program, real.endpoint, tmp_path], env=environment, check=True)
+        (tmp_path / "2.csv").write_text("a,b\n1,2\n")
+        for mode in "ordinary", "direct":
+            for name, totals in ("old", {"1205", "12"}), ("new", {125, 3}):
+                nightly_sums.run_night(real.endpoint, tmp_path, mode, name)
+                lines = [line for file in tmp_path.glob(f"{mode}/{name}/*.jsonl") for line in file.read_text().split()]
+                assert {json.loads(line)["total"] for line in lines} == totals
 
 
 @pytest.mark.long

@@ -16,16 +16,8 @@ from palm.cli import job
 from palm.cli.parser import CommandParser
 from palm.testing import Simulation
 from tests.connectors.frame_jobs import FrameJobs, pasted_options
-from tests.support.cluster import cluster
 
 DAYS = pandas.date_range("2026-12-01", periods=3)
-SHOP = """
-import palm, pandas
-
-class Shop(palm.RegisteredServer):
-    def total(self, orders: pandas.DataFrame) -> pandas.DataFrame:
-        return orders.assign(total=orders["price"] + orders["shipping"])[["total"]]
-"""
 
 
 @pytest.fixture(params=["ordinary", "direct"])
@@ -52,16 +44,16 @@ def parse_flags(flags: list[str]) -> Any:
 
 def test_each_column_is_named_on_one_night_only(jobs: FrameJobs) -> None:
     suggested = []
-    for night, rows in enumerate(["1,,007", "2,,123", "3,4.5,123", "4,5.5,123"]):
+    for night, rows in enumerate(["1,1\n,1", "2,2\n,2", "3,", "4,"]):
         for part in "ab":
-            write(jobs, f"in/{night}{part}.csv", f"a,b,code\n{rows}\n")
+            write(jobs, f"in/{night}{part}.csv", f"a,b\n{rows}\n")
         suggested.append([pasted_options(text) for text in jobs.start("in/*.csv", name="nights", incremental=True)])
-    assert suggested == [[{"types": {"a": int}}], [], [{"types": {"b": float}}], []]
+    assert suggested == [[{"types": {"a": float}}], [], [{"types": {"b": float}}], []]
     assert jobs.start("in/*.csv", name="another")
 
 
 def test_warnings_can_be_switched_off(jobs: FrameJobs, caplog: pytest.LogCaptureFixture) -> None:
-    write(jobs, "in.csv", "a\n1\n")
+    write(jobs, "in.csv", "a,b\n1,1\n,1\n")
     caplog.set_level(logging.ERROR, "palm.client.data")
     assert not jobs.start("in.csv")
 
@@ -69,46 +61,15 @@ def test_warnings_can_be_switched_off(jobs: FrameJobs, caplog: pytest.LogCapture
 # -- numbers in CSV ---------------------------------------------------------------------------------------------------
 
 
-def test_suggested_types_fit_their_columns_in_python_and_in_a_shell(jobs: FrameJobs) -> None:
-    columns = {
-        "count": (["1", " -2", "0"], int),
-        "it's, a=$1": (["1", "0.5", "1e3"], float),
-        "comma": (["19,5", "2", "3"], float),
-        "gaps": (["1", "NA", "-nan"], float),
-        "paid": (["True", "false", "TRUE"], bool),
-        "zip": (["90210", "10115", "01234"], None),
-        "account": (["1" * 20, "1", "2"], None),
-        "house": (["1", "2", "3a"], None),
-        "empty": (["", "", ""], None),
-    }
-    rows = zip(*([name, *cells] for name, (cells, _) in columns.items()), strict=True)
-    write(jobs, "in/year=2026/a.csv", "".join(";".join(row) + "\n" for row in rows))
-    [warning] = jobs.start("in/*/*.csv", chunk=1)
-    types = {name: cls for name, (_, cls) in columns.items() if cls} | {"year": int}
-    assert "first rows" in warning
-    assert pasted_options(warning) == {"types": types, "nulls": ["-nan", "NA"]}
-    args = parse_flags(pasted_flags(warning))
-    assert (dict(args.types), args.nulls) == (types, ["-nan", "NA"])
-    assert not jobs.start("in/*/*.csv", **pasted_options(warning))
-    assert [row["comma"] for row in jobs.rows()] == [19.5, 2, 3]
-
-
-def test_no_number_is_suggested_for_folders_with_leading_zeros(jobs: FrameJobs) -> None:
+def test_folders_of_csv_files_are_numbers_unless_they_have_leading_zeros(jobs: FrameJobs) -> None:
     for folder in "in/year=2025/month=12", "in/year=2026/month=01":
-        (jobs.folder / folder).mkdir(parents=True)
         write(jobs, f"{folder}/a.csv", "name\nada\n")
-    [warning] = jobs.start("in/**/*.csv")
-    assert pasted_options(warning) == {"types": {"year": int}}
+    assert not jobs.start("in/**/*.csv")
+    assert {(row["year"], row["month"]) for row in jobs.rows()} == {(2025, "12"), (2026, "01")}
 
 
-def test_column_that_starts_empty_is_judged_by_its_first_values(jobs: FrameJobs) -> None:
-    write(jobs, "in.csv", "name,late\n" + f"{'x' * 1000},\n" * 100 + "y,1.5\n")
-    assert pasted_options(*jobs.start("in.csv", chunk=50)) == {"types": {"late": float}}
-
-
-def test_declared_text_other_text_and_arrow_tables_are_quiet(jobs: FrameJobs) -> None:
+def test_declared_text_and_other_text_stay_text(jobs: FrameJobs) -> None:
     write(jobs, "in.csv", "id,zip,paid,day\n1,01234,True,2026-12-01\n")
-    assert not jobs.start("in.csv", route="frames.arrow")
     assert not jobs.start("in.csv", types={"id": str})
     assert jobs.rows() == [{"id": "1", "zip": "01234", "paid": "True", "day": "2026-12-01"}]
 
@@ -130,26 +91,6 @@ def test_invalid_types_are_a_usage_error(text: str, capsys: pytest.CaptureFixtur
     assert "float" in capsys.readouterr().err
 
 
-@pytest.mark.long
-def test_palm_job_shows_a_workers_finding_once_and_accepts_its_flags(tmp_path: Path, postgres_url: str) -> None:
-    (tmp_path / "shop.py").write_text(SHOP)
-    (tmp_path / "a.csv").write_text("price,shipping\n120,5\n")
-    with cluster() as real:
-        real.serve("--allow-files", str(tmp_path), script=str(tmp_path / "shop.py"))
-
-        def run(name: str, *flags: str) -> str:
-            files = "--in", f"{tmp_path}/*.csv", "--out", f"{tmp_path}/{name}/{{id}}.jsonl", "--incremental"
-            done = real.palm("job", "shop.total", "--name", name, "--direct", "--journal", postgres_url, *files, *flags)
-            assert done.returncode == 0, done.stderr
-            return done.stderr.decode()
-
-        flags = pasted_flags(run("text"))
-        assert "numeric" not in run("numbers", *flags)
-        (tmp_path / "b.csv").write_text("price,shipping\n1,2\n")
-        assert "numeric" not in run("text")
-    assert [file.read_text() for file in tmp_path.glob("numbers/*.jsonl")] == ['{"total":125}\n']
-
-
 # -- missing integers -------------------------------------------------------------------------------------------------
 
 
@@ -164,7 +105,8 @@ def test_suggested_cast_keeps_the_rows_with_a_missing_integer(jobs: FrameJobs) -
 
 def test_suggested_type_keeps_the_csv_rows_with_a_missing_integer(jobs: FrameJobs) -> None:
     write(jobs, "in.csv", "id,code\na,404\nb,\n")
-    [warning] = jobs.start("in.csv", types={"code": int})
+    [warning] = jobs.start("in.csv")
+    assert dict(parse_flags(pasted_flags(warning)).types) == {"code": float}
     assert not jobs.start("in.csv", lambda df: df[df.code != 404], **pasted_options(warning))
     assert jobs.rows() == [{"id": "b", "code": None}]
 

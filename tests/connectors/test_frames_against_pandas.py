@@ -63,7 +63,7 @@ def rows_of(frame: pandas.DataFrame) -> list[dict[str, Any]]:
     return frame.astype(object).where(frame.notna(), None).to_dict("records")
 
 
-@pytest.mark.reaches("equal and quiet", "pasted types", "pasted nulls", "Int64 differs", "lost index")
+@pytest.mark.reaches("equal and quiet", "pasted types", "Int64 differs", "lost index")
 @random_examples(80)
 def test_job_agrees_with_pandas_or_names_the_cause(seed: int) -> None:
     random = Random(seed)
@@ -80,9 +80,9 @@ def test_job_agrees_with_pandas_or_names_the_cause(seed: int) -> None:
         with Simulation(seed=seed) as sim:
             jobs = FrameJobs(sim, Path(folder), direct=random.random() < 0.5)
             warnings = jobs.start(name, function, chunk=chunk)
-            if name == "in.csv" and kind != "text" and warnings:
+            if name == "in.csv" and kind == "int" and warnings:
                 options = pasted_options(*warnings)
-                reach("pasted nulls" if "nulls" in options else "pasted types")
+                reach("pasted types")
                 warnings = jobs.start(name, function, chunk=chunk, **options)
                 assert not warnings
             rows = jobs.rows()

@@ -26,7 +26,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files, RegisteredServer
-from palm.connectors.files.formats import csv_format, line_formats, readers, text
+from palm.connectors.files.formats import line_formats, readers, text
 from palm.connectors.files.source import file_source
 from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, ConnectorError, JobChanged
@@ -80,8 +80,6 @@ def parquet(rows: list[dict[str, Any]], **options: Any) -> bytes:
 SAVED_AS = {
     "bom.csv": SALES.encode("utf-8-sig"),
     "utf16.csv": SALES.encode("utf-16"),
-    "utf16-big-endian-without-bom.csv": SALES.encode("utf-16-be"),
-    "utf16-little-endian-without-bom.csv": SALES.encode("utf-16-le"),
     "utf32.csv": SALES.encode("utf-32"),
     "crlf.csv": 'id,name,amount\r\n1,Zoë,12.50\r\n2,"Smith, J",7\r\n3,"two\nlines",0.5\r\n\x1a'.encode(),
     "cr.csv": 'id,name,amount\r1,Zoë,12.50\r2,"Smith, J",7\r3,"two\nlines",0.5'.encode(),
@@ -119,7 +117,7 @@ def test_any_table_is_read_back_across_restarts(
 ) -> None:
     csv.writer(content := io.StringIO(), delimiter=delimiter).writerows([["a", "b"], *rows])
     MemoryFileSystem().pipe("/any/table.csv", content.getvalue().encode(encoding))
-    chunks, _ = read(Files("memory://any/*.csv", chunk=chunk, encoding="cp1252"), restart=True)
+    chunks, _ = read(Files("memory://any/*.csv", chunk=chunk, encoding=encoding), restart=True)
     tables = [list(csv.reader(io.StringIO(one.decode(), newline=""))) for one in chunks]
     assert [row for table in tables for row in table[1:]] == rows
     assert all(table[0] == ["a", "b"] and len(table) <= chunk + 1 for table in tables)
@@ -129,12 +127,20 @@ def test_the_index_column_of_pandas_gets_a_name(tmp_path: Path) -> None:
     assert records(tmp_path / "a.csv", ",name\n0,Ann\n") == [{"column_1": "0", "name": "Ann"}]
 
 
-def test_a_legacy_encoding_is_named_by_the_user_and_does_not_garble_utf8(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["a.csv", "a.txt"])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
+def test_wide_encoding_without_a_mark_is_refused_until_it_is_named(name: str, encoding: str, tmp_path: Path) -> None:
+    with pytest.raises(ConnectorError, match="encoding="):
+        records(tmp_path / name, SALES.encode(encoding))
+    assert records(tmp_path / name, SALES.encode(encoding), format="csv", encoding=encoding) == ROWS
+
+
+def test_a_legacy_encoding_is_named_by_the_user(tmp_path: Path) -> None:
     first, *others = records(tmp_path / "a.csv", SALES.encode("cp1252"))
     assert "a.csv, line 2: byte 0xeb is not valid UTF-8" in first and "encoding='cp1252'" in first
     assert others == ROWS[1:]
     assert records(tmp_path / "a.csv", SALES.encode("cp1252"), encoding="cp1252") == ROWS
-    assert records(tmp_path / "a.csv", SALES, encoding="cp1252") == ROWS
+    assert records(tmp_path / "a.csv", SALES.encode("utf-8-sig"), encoding="cp1252") == ROWS
     assert records(tmp_path / "a.csv", "a\n表ソ\n".encode("shift_jis"), encoding="shift_jis") == [{"a": "表ソ"}]
 
 
@@ -166,7 +172,7 @@ def test_a_bad_json_line_fails_alone_with_its_text(tmp_path: Path) -> None:
 
 
 def test_a_line_that_is_too_long_fails_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (text, readers, line_formats, csv_format):
+    for module in (text, readers, line_formats):
         monkeypatch.setattr(module, "MAX_PAYLOAD_BYTES", 10)
     assert records(tmp_path / "a.txt", f"1\n{'2' * 35}\n3") == [
         1,

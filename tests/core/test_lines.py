@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.core.text.lines import decoded, lines
+from palm.core.text.encodings import decoded
+from palm.core.text.lines import lines
 from palm.errors import BadRequest
 
 TEXT = "Grüße\n\n2\n扼诚\n"
@@ -44,11 +45,9 @@ def test_legacy_code_page_keeps_its_bytes_and_loses_carriage_returns() -> None:
 @settings(max_examples=50)
 @given(st.lists(st.binary(min_size=1).map(lambda line: line.replace(b"\n", b"\r")), max_size=9), st.integers(1, 50))
 def test_binary_data_passes_unchanged(some: list[bytes], size: int) -> None:
-    """Only line feeds end its lines. Carriage returns and byte order marks are kept."""
+    """Only line feeds end its lines. Carriage returns are kept."""
     data = b"\n".join([b"\0", *some])
     assert list(lines(chunks(data, size))) == [b"\0", *some]
-    assert list(lines([codecs.BOM_UTF8 + data])) == [codecs.BOM_UTF8 + b"\0", *some]
-    assert list(lines([codecs.BOM_UTF16_LE + b"\1\0\r\n\0"])) == [codecs.BOM_UTF16_LE + b"\1\0\r", b"\0"]
 
 
 def test_carriage_returns_are_kept_once_the_data_turns_out_to_be_binary() -> None:
@@ -73,10 +72,10 @@ def test_line_is_returned_as_soon_as_it_is_complete() -> None:
     assert next(lines(typed())) == b"one"
 
 
-def test_truncated_utf_16_is_rejected_with_its_line_number() -> None:
+def test_truncated_utf_16_is_rejected() -> None:
     """Half a character is an error, and is not dropped silently."""
     cut = codecs.BOM_UTF16_LE + "one\ntwo".encode("utf-16-le")[:-1]
-    with pytest.raises(BadRequest, match="from line 2 on: save it as UTF-8"):
+    with pytest.raises(BadRequest, match="not valid UTF-16: save it as UTF-8"):
         list(lines([cut]))
 
 

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from palm import Files
+from palm.connectors.files.formats.conventions import Conventions
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.storage.locations import Location
 from palm.direct.client import sizing
-from palm.direct.messages import encode_options
 from palm.direct.splits import FileRange, version_of
 from palm.direct.worker import cutting, ranges, scanning
 from palm.named_jobs.job_types import JobTypes
@@ -44,8 +44,9 @@ def test_pieces_have_the_messages_of_the_whole_file(tmp_path_factory, seed):
     rng = Random(seed)
     content, delimiter = generate_text(rng)
     (path := tmp_path_factory.getbasetemp() / f"cut{rng.choice(['.csv', '.csv', '.txt'])}").write_bytes(content)
-    options = encode_options(ReadOptions(delimiter=delimiter, chunk=rng.choice([None, None, 4])))
-    request = SimpleNamespace(options=options, prefix="", text_columns=(), max_payload_bytes=1 << 20, deadline_s=None)
+    options = ReadOptions(delimiter=delimiter, chunk=rng.choice([None, None, 4]))
+    request = SimpleNamespace(prefix="", text_columns=(), max_payload_bytes=1 << 20, deadline_s=None, old_files=())
+    request.read_options, request.conventions = lambda: options, Conventions()
     location = Location(str(path), {})
 
     def read(one):

@@ -1,7 +1,7 @@
 """Splits files into lines.
 
-Text files may be in UTF-8 or UTF-16, may start with a byte order mark, and may use LF, CRLF or CR line endings. Lines
-are returned without their line endings. Binary data is passed through unchanged and split only at line feeds.
+Lines may end in LF, CRLF or CR, and are returned without their endings. A file with a byte order mark is converted to
+UTF-8. Any other is passed through unchanged, and binary data is split only at line feeds.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections import deque
 from itertools import chain
 from typing import Iterable, Iterator
 
+from palm.core.text.encodings import BYTE_ORDER_MARKS, encoding_of
 from palm.errors import BadRequest
 
-_BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 _TEXT_BYTES = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
 """The byte values that the Unix `file` command accepts in a text file. These are all non-control bytes, plus the
 control characters used for layout and colour, such as tab, newline and escape.
@@ -22,23 +22,11 @@ control characters used for layout and colour, such as tab, newline and escape.
 MAX_LINE_BYTES = 1 << 32
 
 
-def decoded(data: bytes) -> str:
-    """Decode a whole file according to its byte order mark, or as UTF-8 if it has none. Raises UnicodeDecodeError."""
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if data.startswith(mark):
-            return data[len(mark) :].decode(encoding)
-    return data.decode()
-
-
-def to_utf8(data: bytes) -> bytes:
-    """Convert a whole text file to UTF-8 with LF line endings. Raises BadRequest for invalid UTF-16."""
-    return b"\n".join(lines([data]))
-
-
 def lines(chunks: Iterable[bytes], max_bytes: int = MAX_LINE_BYTES) -> Iterator[bytes]:
     """Yield the lines of a file that is read in chunks, each as soon as it is complete.
 
-    A line longer than `max_bytes` bytes is truncated to `max_bytes` + 1 bytes. Raises BadRequest for invalid UTF-16.
+    A line longer than `max_bytes` bytes is truncated to `max_bytes` + 1 bytes. Raises BadRequest if the text
+    does not have the encoding of its byte order mark.
     """
     chunks = _in_utf8(chunks)
     # A bare CR ends a line only if the file has no LF, so read ahead to the first LF or the end of the file.
@@ -86,42 +74,14 @@ def _is_text(data: bytes | bytearray) -> bool:
 
 
 def _in_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Strip the byte order mark, and convert the chunks to UTF-8 if the mark indicates UTF-16."""
     chunks = iter(chunks)
     head = b""
-    for chunk in chunks:
+    while any(mark.startswith(head) for mark in BYTE_ORDER_MARKS) and (chunk := next(chunks, None)) is not None:
         head += chunk
-        if not any(mark.startswith(head) for mark in _BYTE_ORDER_MARKS):
-            break
-    encoding = next((encoding for mark, encoding in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), "")
-    if encoding == "utf-8" and _is_text(head):
-        head = head.removeprefix(codecs.BOM_UTF8)
-    elif encoding.startswith("utf-16") and _is_utf16(head, encoding):
-        yield from _from_utf16(chain([head[2:]], chunks), encoding)
-        return
-    yield head
-    yield from chunks
-
-
-def _is_utf16(head: bytes, encoding: str) -> bool:
-    """Check that the start of a file really is UTF-16 text, since a binary file may happen to begin with the bytes of a
-    UTF-16 byte order mark.
-    """
+    encoding = encoding_of(head)
+    chunks = chain([head.removeprefix("\ufeff".encode(encoding))], chunks)
     try:
-        return _is_text(codecs.getincrementaldecoder(encoding)().decode(head).encode())
-    except UnicodeDecodeError:
-        return False
-
-
-def _from_utf16(chunks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
-    decoder, number = codecs.getincrementaldecoder(encoding)(), 1
-    try:
-        for chunk in chunks:
-            text = decoder.decode(chunk)
-            number += text.count("\n")
-            yield text.encode()
-        decoder.decode(b"", final=True)
+        yield from chunks if encoding == "utf-8" else map(str.encode, codecs.iterdecode(chunks, encoding))
     except UnicodeDecodeError as error:
-        raise BadRequest(
-            f"the text has a UTF-16 byte order mark but is not valid UTF-16 from line {number} on: save it as UTF-8"
-        ) from error
+        name = encoding[:6].upper()
+        raise BadRequest(f"the text has a {name} byte order mark but is not valid {name}: save it as UTF-8") from error

@@ -12,6 +12,7 @@ from typing import Any, Sequence
 from palm.connectors.files.connector import Files, FilesInternals
 from palm.connectors.files.formats.format_table import FORMATS, format_of
 from palm.connectors.files.read_options import ReadOptions
+from palm.connectors.files.source.source_surveys import SourceSurveys
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
@@ -92,7 +93,8 @@ class DirectJob:
         publisher = Publisher(context, plan, self._sinks)
         if _sends_single_rows(source.read_options, plan):
             context.traits.types.warn_of_rows_as_text()
-        sender = SplitSender(context, run.options, source, plan, workers, publisher, file_server)
+        surveys = SourceSurveys(location, listing, source.read_options, context.traits.types)
+        sender = SplitSender(context, run.options, source, plan, workers, publisher, file_server, surveys)
         is_first_run = not plan.rows
         if plan.splits:
             publisher.prepare()

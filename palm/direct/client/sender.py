@@ -5,6 +5,7 @@ The splits are the messages of an ordinary job, which finds the workers and rese
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, fields
@@ -17,9 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
-from palm.connectors.files.formats.csv_rows import Survey
-from palm.connectors.files.source.header_check import HeaderCheck
-from palm.connectors.files.storage.locations import without_secrets
+from palm.connectors.files.formats.conventions import Survey
+from palm.connectors.files.formats.csv_cells import NUMBER_KINDS
+from palm.connectors.files.source.source_surveys import SourceSurveys
 from palm.core.event import RowSummary
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Peer, Status
@@ -67,6 +68,7 @@ class SplitSender:
         workers: Workers,
         publisher: Publisher,
         file_server: FileServer | None,
+        source_surveys: SourceSurveys,
     ) -> None:
         self._client = context.client
         self._threads = context.threads
@@ -87,7 +89,10 @@ class SplitSender:
         """The splits that have been sent, by their sequence numbers."""
         self._sequences = count()
         self._surveys = Surveys()
-        self._headers = HeaderCheck(without_secrets(source.url), source.read_options, context.traits.types.warnings)
+        self._source_surveys = source_surveys
+        ranges = [file_range for split in plan.splits.values() for file_range in split.ranges]
+        begun_files = (file_range.name for file_range in ranges if not file_range.is_whole_file)
+        source_surveys.begin(has_begun=plan.rows > 0, begun_files=begun_files)
         self._downloaded_by: dict[bytes, Peer] = {}
         """The worker that has the start of a queued split in its cache, by the split's key."""
         self._problems: dict[bytes, Counter[Peer]] = {}
@@ -173,12 +178,15 @@ class SplitSender:
         # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
         left_bytes = self._plan.left_bytes - self._estimate_read_bytes()
         share_bytes = self._pace.share_bytes(left_bytes, workers)
+        options, conventions = self._source.read_options, self._source_surveys.conventions
+        kinds = {name: kind for name, kind in (conventions.types or {}).items() if name not in options.types}
+        inferred = {name: NUMBER_KINDS[kind] for name, kind in kinds.items() if kind in NUMBER_KINDS}
         return SplitRequest(
             split=split,
             prefix=self._client.prefix,
             functions=[stage.function for stage in self._route],
             url=self._source.url,
-            options=encode_options(self._source.read_options),
+            options=encode_options(dataclasses.replace(options, types={**options.types, **inferred})),
             text_columns=self._plan.inputs.text_columns,
             types=self._traits.types.dump(),
             targets=self._publisher.targets(),
@@ -191,6 +199,9 @@ class SplitSender:
             conclusions=self._surveys.conclusions_for(split),
             survey=survey,
             known_directories=self._plan.inputs.known_directories,
+            conventions=conventions,
+            old_files=self._source_surveys.old_files,
+            inferred_types=list(inferred),
         )
 
     @property
@@ -255,8 +266,7 @@ class SplitSender:
         self._traits.types.add_dumped(answer.types)
         self._traits.types.add_arrow_types(answer.arrow_types)
         self._traits.types.frames.report(answer.findings)
-        self._headers.add(answer.headers)
-        self._headers.choose_first(partial(self._plan.has_pending_before, replaced=key, rest=rest))
+        self._add_conventions(key, rest, answer)
         keys = self._plan.commit_answer(key, rest, answer)
         if split.partitions:
             self._warn_of_rejected_totals(answer)
@@ -268,6 +278,16 @@ class SplitSender:
             if keys and self._has_caches:
                 self._downloaded_by[keys[0]] = Peer(answer.peer)
         return keys
+
+    def _add_conventions(self, key: bytes, rest: list[InputSplit], answer: Answer) -> None:
+        surveys = self._source_surveys
+        surveys.headers.add(answer.headers)
+        surveys.headers.choose_first(partial(self._plan.has_pending_before, replaced=key, rest=rest))
+        if answer.conventions is not None:
+            surveys.add(answer.conventions)
+        if answer.needed_survey is not None:
+            surveys.survey(answer.needed_survey)
+        surveys.save()
 
     def _warn_of_rejected_totals(self, answer: Answer) -> None:
         """The ledger counts only a map-reduce's input rows, so nothing else would show that a total is missing."""

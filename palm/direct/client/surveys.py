@@ -7,7 +7,7 @@ with each. They are not stored, because the user may change the options between 
 
 from __future__ import annotations
 
-from palm.connectors.files.formats.csv_rows import Survey
+from palm.connectors.files.formats.conventions import Survey
 from palm.direct.messages import Answer, Conclusions
 from palm.direct.splits import InputSplit
 
@@ -44,7 +44,7 @@ class Surveys:
         known = self.conclusions_for(split)
         if answer.conclusions is not None:
             known = self._conclusions[file] = known.combined_with(answer.conclusions)
-        if answer.needed_survey is not None and file not in self._running:
+        if answer.needed_survey in ("quoting", "spellings") and file not in self._running:
             self._needed[file] = answer.needed_survey
         if file in self._needed and known.has(self._needed[file]):
             del self._needed[file]

@@ -80,6 +80,7 @@ class Attempt:
             sink.sync()
         source.finish()
         self._answer.types = self._types.dump()
+        self._answer.conventions = self._request.conventions
         self._answer.arrow_types = self._types.arrow_types
         self._answer.findings = self._types.frames.findings()
         self._answer.ran_s = (self._instance.host.now() - began + 1) / 1e9  # never 0, which would mean a cut

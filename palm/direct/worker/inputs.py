@@ -9,8 +9,9 @@ from typing import Hashable, Iterator
 
 import msgspec
 
-from palm.connectors.files.formats.csv_header import CsvHeader
-from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey
+from palm.connectors.files.formats.conventions import Survey, SurveyNeeded
+from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions
+from palm.connectors.files.formats.headers import FileHeader
 from palm.connectors.files.storage.locations import FileInfo, without_secrets
 from palm.direct.messages import Answer, Conclusions, SplitRequest
 from palm.direct.splits import FileRange, has_version
@@ -67,6 +68,11 @@ class SplitInput:
             with ExitStack() as stack:
                 try:
                     source = stack.enter_context(self.open(file_range, confirmed))
+                    source.check_header()
+                except SurveyNeeded as needed:
+                    self._answer.needed_survey = needed.survey
+                    yield Rows.placeholder(file_range, file_range.start)
+                    return
                 except JobChanged:
                     if index == 0:
                         raise
@@ -75,7 +81,7 @@ class SplitInput:
                     return
                 if isinstance(source.reader, CsvRows):
                     source.reader.may_survey = not self._shares_surveys(file_range)
-                    self._add_header(source.reader.header)
+                self._add_header(source.header)
                 self._unchecked = file_range
                 for rows in source.blocks(as_columns=as_columns, block_size=block_size):
                     self._answer.needed_survey = source.needed_survey
@@ -111,7 +117,7 @@ class SplitInput:
             for file_range in check.ranges:
                 self._check_version(file_range, check)
 
-    def _add_header(self, header: CsvHeader | None) -> None:
+    def _add_header(self, header: FileHeader | None) -> None:
         headers = self._answer.headers
         if header is not None and (not headers or headers[-1].columns != header.columns):
             headers.append(header)

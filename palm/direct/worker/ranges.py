@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Struct, field
 
 from palm.connectors.files.formats.block import Block, ColumnRows
-from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
+from palm.connectors.files.formats.conventions import Survey, SurveyNeeded
+from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest
 from palm.connectors.files.formats.parquet import ParquetRows
@@ -22,11 +23,12 @@ from palm.connectors.files.source import chunks
 from palm.connectors.files.source.file_source import BATCH_BYTES
 from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.source.renamed_columns import check_renamed, header_of
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.limits import MAX_JSON_RATIO
 from palm.core.text.printable import encodable
 from palm.direct import chunk_marks
-from palm.direct.messages import SplitRequest, decode_options
+from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, Position
 from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.problems import Refused
@@ -112,6 +114,7 @@ class RangeReader:
     """An open file of `file_bytes` bytes. `stack` closes it.
 
     Attributes:
+        header: The names of the file's columns, if they are to be compared with those of other files.
         needed_survey: The survey for whose lack `blocks` has ended with a placeholder, if any.
         chunk_rows: The most records in a message, or None if each is a message of its own.
         has_new_chunks: Whether the range follows the rules of `palm.direct.chunk_marks`.
@@ -130,19 +133,22 @@ class RangeReader:
         self.needed_survey: Survey | None = None
         self.location = location
         self.range = file_range
-        self.options = decode_options(request.options)
+        self.options = request.read_options()
         self._file_bytes = file_bytes
         self._request = request
         self._types = types
         self._min_column_rows = 1
         self._block_chars = BLOCK_CHARS // 4 + 1
         name = file_range.file
-        self.reader, self.format = open_reader(
-            OpenRequest(location, name, self.options, types, self._hinted_fields, stack, decisions)
+        conventions = None if file_range.name in request.old_files else request.conventions
+        self._opening = OpenRequest(
+            location, name, self.options, types, self._hinted_fields, stack, decisions, conventions
         )
-        checks = FrameChecks(location.url, self.reader, self.options, types, request.text_columns)
+        self.reader, self.format = open_reader(self._opening)
         partitions = Partitions([], request.text_columns)
-        self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
+        self._constants = partitions.columns_of(self._opening, self.format, getattr(self.reader, "header", ()))
+        self.header = header_of(self._opening, self.reader, self._constants)
+        checks = FrameChecks(location.url, self.reader, types)
         self._chunks = chunks.ChunkReader(name, self.reader, self.format, self.options, self._constants, types, checks)
         _, compression = split_compression(name)
         self.runs_to_end = compression is not None or location.is_http or FORMATS[self.format].is_whole
@@ -192,6 +198,11 @@ class RangeReader:
                 yield rows
             if self._has_passed_stop(block):
                 return
+
+    def check_header(self) -> None:
+        """Raise BadRequest if a column has been renamed, or SurveyNeeded if that depends on the job's first file."""
+        if self.header is not None and self.range.number > 0:
+            check_renamed(self._opening, self.reader, self.header)
 
     def stored_mark(self, mark: Any) -> Any:
         """Return the `Position.mark` for one of the reader's offsets."""

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from palm.core.text.lines import to_utf8
+from palm.core.text.encodings import decoded
 from palm.errors import BadRequest, RegistryRefused, RegistryUnavailable
 from palm.net.etcd.grpc_errors import classify_status
 from palm.net.etcd.grpc_library import grpc
@@ -298,6 +298,6 @@ def _read_pem(name: str, path: str) -> bytes | None:
         return None
     try:
         with open(path, "rb") as file:
-            return to_utf8(file.read())
+            return "\n".join(decoded(file.read(), "replace").splitlines()).encode()
     except OSError as error:
         raise BadRequest(f"{name} file {path!r} cannot be read: {error.strerror}") from error

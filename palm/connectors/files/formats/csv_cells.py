@@ -16,6 +16,7 @@ from typing import Any, Callable, Collection, Iterable
 
 import msgspec
 
+from palm.connectors.files.formats.csv_numbers import keeps_digits
 from palm.named_jobs.row_values import TIME_KINDS, AdviceError, json_value, typed_value
 from palm.payloads.column_types import Field, kind_of
 from palm.payloads.values import exact_time
@@ -27,6 +28,7 @@ NUMBER_KINDS = {"int64": int, "double": float, "decimal": Decimal}
 AMBIGUOUS_NUMBER = re.compile(r"(?m)^ *[-+]?[1-9]\d{0,2}([.,])\d{3} *$")
 """Matches a cell such as 1.250, whose meaning depends on the file's decimal separator."""
 
+_MISSING_WORDS = frozenset(["NA", "N/A", "#N/A", "NULL", "NaN"])
 _GROUPING = " '\u2019\xa0\u202f"
 _NUMBER = {
     mark: re.compile(
@@ -67,6 +69,10 @@ _MONTHS = (
 )  # fmt: skip
 
 
+class AmbiguousCell(ValueError):
+    """A cell has two meanings, and nothing decides between them."""
+
+
 class Spellings:
     """Counts the cells of a file that show how it spells numbers and dates.
 
@@ -78,6 +84,13 @@ class Spellings:
         self.of_untyped = Counter[str]()
         """The number-like cells in columns without a type. They may be text, so they can only raise a doubt."""
         self.of_dates: dict[str, Counter[str]] = {}
+        self.in_other_files: Callable[[], set[str]] | None = None
+        """For a file with semicolons, returns the decimal separators of the job's other such files."""
+
+    @property
+    def separators(self) -> set[str]:
+        """The decimal separators that the columns of numbers have shown."""
+        return {mark for mark in ".," if self.of_numbers[mark]}
 
     def add(self, name: str, kind: str, cells: Iterable[str]) -> None:
         if kind in ("date32", "timestamp"):
@@ -92,9 +105,13 @@ class Spellings:
 
     def decimal_separator(self, kind: str) -> str | None:
         """Return the separator for a cell such as 1.250 in a column of this kind, or None if it is unknown."""
-        numbers = self.of_numbers
-        if numbers["."] or numbers[","]:
-            return None if numbers["."] and numbers[","] else "." if numbers["."] else ","
+        numbers, separators = self.of_numbers, self.separators
+        if separators:
+            return separators.pop() if len(separators) == 1 else None
+        if self.in_other_files is not None:  # most files with semicolons have decimal commas, so nothing is assumed
+            separators = self.in_other_files()
+            is_doubtful = "." in separators and self.of_untyped[","]
+            return min(separators) if len(separators) == 1 and not is_doubtful else None
         # Without a sign of another convention, 1.250 is what it is in Python. Python does not write 12.000 for an int.
         return None if kind == "int64" or numbers["any comma"] or self.of_untyped[","] else "."
 
@@ -102,6 +119,12 @@ class Spellings:
 def is_text_field(field: Field) -> bool:
     """Whether an empty cell can be a value of the field."""
     return field.type is None or kind_of(field.type) in ("string", "binary")
+
+
+def missing_words_for(field: Field) -> frozenset[str]:
+    """Return the texts that mean a missing value in a field, without the option `nulls`."""
+    is_number_or_date = kind_of(field.type) in (*NUMBER_KINDS, "date32", "timestamp", "time64")
+    return _MISSING_WORDS if field.is_nullable and is_number_or_date else frozenset()
 
 
 class CellParser:
@@ -113,8 +136,9 @@ class CellParser:
         cls: The class that `types=` has for the column, if any.
         decimal: The decimal separator, if the user has named it.
         date_format: The `strptime` format of dates, if the user has named it.
-        nulls: The texts that the user has named for a missing value.
+        nulls: The texts that mean a missing value.
         spellings: Returns the spellings of the whole file. It is called only for an ambiguous cell.
+        is_inferred: Whether the column's type comes from a sample.
     """
 
     def __init__(
@@ -126,7 +150,9 @@ class CellParser:
         date_format: str | None = None,
         nulls: Collection[str] = (),
         spellings: Callable[[], Spellings] = Spellings,
+        is_inferred: bool = False,
     ) -> None:
+        self._is_inferred = is_inferred
         self._name = name
         self._field = field
         self._kind = kind_of(field.type)
@@ -152,8 +178,15 @@ class CellParser:
             value = self._convert(cell if is_text else cell.strip())
             return value if self._cls is None or kind == "binary" else msgspec.convert(value, self._cls)
         except AdviceError as error:
-            raise ValueError(f"{cell!r:.60} in column {self._name!r} {error}") from None
+            cls = AmbiguousCell if str(error).startswith("is ambiguous") else ValueError
+            raise cls(f"{cell!r:.60} in column {self._name!r} {error}") from None
         except (ValueError, ArithmeticError, KeyError):
+            if self._is_inferred:
+                raise ValueError(
+                    f"{cell!r:.60} in column {self._name!r} does not fit the type {NUMBER_KINDS[kind].__name__}, which "
+                    f"the job's first rows have: declare the column, as in types={{{self._name!r}: str}} or float "
+                    "(--types in palm job), in a new job"
+                ) from None
             name = getattr(self._cls or NUMBER_KINDS.get(kind), "__name__", kind.removesuffix("32").removesuffix("64"))
             advice = ": name its format, as in date_format='%d/%m/%y'" if kind in ("date32", "timestamp") else ""
             raise ValueError(f"{cell!r:.60} in column {self._name!r} is not a valid {name}{advice}") from None
@@ -178,6 +211,8 @@ class CellParser:
 
     def _number(self, text: str) -> int | float | Decimal:
         text = text.replace("\u2212", "-")
+        if self._is_inferred and not keeps_digits(text, self._kind):
+            raise ValueError
         if self._kind == "decimal" and text.lstrip("-") in ("NaN", "Infinity"):
             return Decimal(text)
         mark = self._decimal or self._decimal_separator(text)
@@ -187,6 +222,8 @@ class CellParser:
         if self._kind == "decimal":
             return number
         if not math.isfinite(number) or self._kind == "int64" and number != int(number):
+            raise ValueError
+        if self._is_inferred and self._kind == "int64" and not keeps_digits(str(int(number)), self._kind):
             raise ValueError
         return int(number) if self._kind == "int64" else float(number)
 

@@ -14,11 +14,19 @@ from decimal import Decimal
 from enum import Enum
 from itertools import chain, compress
 from types import GenericAlias
-from typing import Any, Callable, NamedTuple, Sequence, get_args
+from typing import Any, Callable, Collection, NamedTuple, Sequence, get_args
 
 import msgspec
 
-from palm.connectors.files.formats.csv_cells import AMBIGUOUS_NUMBER, NUMBER_KINDS, CellParser, Spellings, is_text_field
+from palm.connectors.files.formats.csv_cells import (
+    AMBIGUOUS_NUMBER,
+    NUMBER_KINDS,
+    CellParser,
+    Spellings,
+    is_text_field,
+    missing_words_for,
+)
+from palm.connectors.files.formats.csv_numbers import EXACT_LIMITS, PANDAS_NULLS
 from palm.connectors.files.formats.csv_writer import mark_nulls
 from palm.connectors.files.read_options import ReadOptions
 from palm.named_jobs.row_values import NANOSECONDS, TIME_KINDS, decode_exactly, encode_exactly
@@ -52,16 +60,26 @@ class Column(NamedTuple):
 
 
 class ColumnConverter:
-    """Converts the blocks of one file.
+    """Converts the blocks of one file. The types of the `inferred` columns come from a sample.
 
     Attributes:
         parsers: The parser of each column.
     """
 
     def __init__(
-        self, fields: dict[str, Field], options: ReadOptions, delimiter: str, spellings: Callable[[], Spellings]
+        self,
+        fields: dict[str, Field],
+        options: ReadOptions,
+        delimiter: str,
+        spellings: Callable[[], Spellings],
+        inferred: Collection[str] = (),
+        *,
+        has_missing_words: bool = False,
     ) -> None:
-        self.parsers = [ColumnParser(name, field, options, spellings) for name, field in fields.items()]
+        self.parsers = []
+        for name, field in fields.items():
+            words = PANDAS_NULLS if name in inferred else missing_words_for(field) if has_missing_words else frozenset()
+            self.parsers.append(ColumnParser(name, field, options, spellings, words, is_inferred=name in inferred))
         self._delimiter = delimiter
         self._nulls = ("", *options.nulls)
         self._stripped_nulls = set(map(str.strip, options.nulls))
@@ -111,7 +129,7 @@ class ColumnConverter:
         for parser, column in zip(self.parsers, cells, strict=True):
             if parser.number_class in (None, bool) or not "".join(column).encode("ascii", "replace").strip(_NUMERALS):
                 continue
-            words = {cell for cell in column if not cell[-1:].isdigit()} - parser.nulls
+            words = {cell for cell in column if not cell[-1:].isdigit()} - parser.nulls - parser.missing_words
             indexes.update(index for index, cell in enumerate(column) if cell in words)
         return indexes
 
@@ -144,18 +162,31 @@ class ColumnParser:
         parse_cell: The column's `CellParser.parse`.
         nulls: The cells that are missing values if they have no quotes.
         depends_on_quotes: Whether one of those is a value if it has quotes.
+        missing_words: Further texts for a missing value, which are looked for only among cells that are not plain.
         number_class: The class to which msgspec converts a column of numbers or booleans, if it can.
         is_checked_text: Whether the cells stay text, for which `types=` has a class other than `str`.
         is_enum: Whether that class is an enum, or a union with one.
     """
 
-    def __init__(self, name: str, field: Field, options: ReadOptions, spellings: Callable[[], Spellings]) -> None:
+    def __init__(
+        self,
+        name: str,
+        field: Field,
+        options: ReadOptions,
+        spellings: Callable[[], Spellings],
+        missing_words: frozenset[str] = frozenset(),
+        *,
+        is_inferred: bool = False,
+    ) -> None:
+        self.missing_words = missing_words
+        self._is_inferred = is_inferred
         self._options = options
         self._spellings = spellings
         self._kind = kind_of(field.type)
         self._cls = cls = options.types.get(name)
         self._stays_text = field.type in (None, "string")
-        parser = CellParser(name, field, cls, options.decimal, options.date_format, options.nulls, spellings)
+        nulls = {*options.nulls, *missing_words}
+        parser = CellParser(name, field, cls, options.decimal, options.date_format, nulls, spellings, is_inferred)
         self.parse_cell = parser.parse
         self.is_checked_text = self._stays_text and cls not in (None, str)
         self.is_enum = any(isinstance(part, type) and issubclass(part, Enum) for part in (cls, *get_args(cls)))
@@ -195,6 +226,8 @@ class ColumnParser:
             with suppress(ValueError):
                 if column := self._shortcut(cells):
                     return self._with_class(column)
+        if not self.missing_words.isdisjoint(cells):
+            return self.parse_with_gaps(cells, [cell not in self.missing_words for cell in cells])
         if self._kind in ("", "json"):  # rows must not share a list or dict
             return Column(list(map(self.parse_cell, cells)))
         # One invalid cell wastes the others' work. Among numbers or dates it is usually a word, so words go first.
@@ -226,7 +259,10 @@ class ColumnParser:
             return None
         if "." in text and _THREE_DECIMALS.search(text) and self._has_thousands_dot(text):
             return None
-        return Column(_convert_all(cells, cls, strict=False), cls)
+        numbers = _convert_all(cells, cls, strict=False)  # rejects leading zeros
+        if self._is_inferred and max(max(numbers), -min(numbers)) >= EXACT_LIMITS[self._kind]:
+            return None
+        return Column(numbers, cls)
 
     def _has_thousands_dot(self, text: str) -> bool:
         """Whether the cells, one on each line, have a dot that may not be a decimal point."""

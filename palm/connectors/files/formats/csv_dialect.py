@@ -13,10 +13,11 @@ import re
 from typing import Collection, Iterable, Iterator, Sequence
 
 from palm.connectors.files.formats.csv_writer import needs_quotes
+from palm.connectors.files.formats.headers import loose_name
 from palm.connectors.files.formats.text import BLANK
 from palm.errors import BadRequest
 
-_DELIMITERS = ",;\t|"
+DELIMITERS = ",;\t|"
 _QUOTED_BETWEEN_TABS = re.compile(r'(?:^|(?<=\t))"(?:[^"]|"")*"')
 
 
@@ -40,16 +41,16 @@ def detect_delimiter(
         delimiter: [
             row for row, _ in _records(lines, delimiter, is_padded=True) if not row or "".join(row).strip(BLANK)
         ]
-        for delimiter in _DELIMITERS
+        for delimiter in DELIMITERS
         if delimiter in sample or delimiter == ","
     }
     tables = {delimiter: rows if is_complete else rows[:-1] or rows for delimiter, rows in tables.items() if rows}
     widths = {delimiter: len(columns or rows[0]) for delimiter, rows in tables.items()}
-    expected = set(map(simplified_name, fields))
+    expected = set(map(loose_name, fields))
 
     def score(delimiter: str) -> tuple[int, int, int]:
         rows = tables[delimiter]
-        names = set() if columns else expected.intersection(map(simplified_name, rows[0]))
+        names = set() if columns else expected.intersection(map(loose_name, rows[0]))
         misfits = sum(len(row) != widths[delimiter] for row in rows)
         return len(names), -misfits, -"".join(map("".join, rows)).count('"')
 
@@ -131,11 +132,6 @@ def without_trailing_blanks(row: list[str]) -> list[str]:
     while end and not row[end - 1].strip():
         end -= 1
     return row[:end]
-
-
-def simplified_name(name: str) -> str:
-    """Return the form in which names are compared, such as `order_id` for `Order ID`."""
-    return re.sub(r"[\s_-]+", "_", name.strip().casefold())
 
 
 def _records(lines: Iterable[str], delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[list[str], list[str]]]:

@@ -4,22 +4,17 @@ from __future__ import annotations
 
 import csv
 import io
-from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice
-from typing import BinaryIO, Iterable, Iterator, Sequence
+from typing import BinaryIO, Iterable, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.csv_writer import NewColumn, decode_rows, decoder_for
+from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.formats.interfaces import Content, OpenRequest, Reader
-from palm.connectors.files.formats.line_formats import open_text
-from palm.connectors.files.formats.text import TextFile
-from palm.connectors.files.storage.locations import Location
-from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.text.printable import encodable
-from palm.named_jobs.frame_warnings import REPEATED_HEADER, Finding
+from palm.connectors.files.formats.line_formats import open_text, reopen_text
 from palm.named_jobs.row_values import as_text
 
 
@@ -27,7 +22,7 @@ def open_csv(request: OpenRequest) -> Reader:
     location, options = request.location, request.options
     text = open_text(request, any_newline=True)
     is_tsv = location.inner_name(request.name).lower().endswith(".tsv")
-    reopen = partial(_reopen, location, text)
+    reopen = partial(reopen_text, location, text)
     rows = CsvRows(
         text,
         options,
@@ -35,7 +30,10 @@ def open_csv(request: OpenRequest) -> Reader:
         is_tsv=is_tsv,
         reopen=reopen,
         decisions=request.decisions,
-        on_repeated_header=partial(_report_repeated_header, request),
+        conventions=request.conventions,
+        survey_files=request.survey_files,
+        infers_types=request.types.takes_tables(),
+        folder_columns=cells_in(location.root + request.name),
     )
     request.types.add_source(None if options.chunk else rows.types)
     return rows
@@ -80,11 +78,6 @@ def column_names(batches: Iterable[bytes], known: Sequence[str]) -> list[str]:
     return list(names)
 
 
-def _report_repeated_header(request: OpenRequest, line: int) -> None:
-    place = f"{request.name!r} in {encodable(request.location.url)}"
-    request.types.frames.report([Finding(REPEATED_HEADER, place, "", line=line)])
-
-
 def _choose_header(content: Content) -> list[str]:
     if content.has_all_columns:
         return list(content.columns)
@@ -97,21 +90,3 @@ def _existing_columns(content: Content) -> list[str]:
         return []
     with content.open_existing() as existing:
         return list(dict.fromkeys(chain.from_iterable(next(content.csv.read_back(existing), []))))
-
-
-@contextmanager
-def _reopen(location: Location, text: TextFile) -> Iterator[Iterator[str]]:
-    with location.open_for_reading(text.name) as file:
-        yield _bounded_lines(io.TextIOWrapper(file, text.encoding, "replace", ""))
-
-
-def _bounded_lines(file: io.TextIOWrapper) -> Iterator[str]:
-    """Yield the lines of a file. One that is too long for a message fails anyway, and so counts as blank."""
-    read_line = partial(file.readline, MAX_PAYLOAD_BYTES + 1)
-    for line in iter(read_line, ""):
-        if len(line) <= MAX_PAYLOAD_BYTES:
-            yield line
-            continue
-        while line and line[-1] not in "\r\n":
-            line = read_line()
-        yield "\n"

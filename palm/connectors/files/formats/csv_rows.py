@@ -5,43 +5,46 @@ The delimiter is detected automatically. If the first row does not look like a h
 
 from __future__ import annotations
 
+import copy
 import csv
 import io
 import re
 from collections import Counter, deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, compress, islice, repeat
 from operator import contains
-from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Mapping, Sequence
+from typing import Any, Callable, Collection, ContextManager, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.block import Block, ColumnRows, record_class_for
+from palm.connectors.files.formats.conventions import Conventions, Survey, SurveyNeeded, leave_to_client
 from palm.connectors.files.formats.csv_cells import NUMBER_KINDS, OMITTED, Spellings
 from palm.connectors.files.formats.csv_columns import Column, ColumnConverter
 from palm.connectors.files.formats.csv_dialect import (
+    DELIMITERS,
     detect_delimiter,
     detect_quoting,
     is_title,
-    simplified_name,
     split_rows,
     without_trailing_blanks,
 )
-from palm.connectors.files.formats.csv_header import CsvHeader
+from palm.connectors.files.formats.csv_numbers import SAMPLE_ROWS, infer_type
+from palm.connectors.files.formats.csv_title import count_title_lines
 from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls, without_formula_escape
-from palm.connectors.files.formats.folder_cells import cells_in
-from palm.connectors.files.formats.text import BLANK, TextFile
+from palm.connectors.files.formats.headers import match_names
+from palm.connectors.files.formats.text import BLANK, HAS_NULS, TextFile
 from palm.connectors.files.read_options import ReadOptions
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.text.printable import encodable
 from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, Field, kind_of, type_of_hint
 
 _SAMPLE_LINES = 50
 _SURVEY_ROWS = 1024
+_MAX_SAMPLE_CHARS = 32 << 20
 _BLOCK_ROWS, _BLOCK_PARTS = 256, 16
 """The number of rows that are converted together, and of the parts into which a block with an unusual row is split."""
 _CELL_CHARS = 64
@@ -50,22 +53,14 @@ _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
 _encode_lines = msgspec.json.Encoder().encode_lines
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
+_HEADER_OR_VALUE = (
+    "it may be a repeated header or a value of the only column: remove a header, or to keep a value, name the column "
+    "with skip_lines=1 and columns=[...]"
+)
 _BACKSLASH_ADVICE = (
     "it has a backslash before a quote mark, as Spark writes CSV, but PALM expects doubled quote marks: write the file "
     """with .option("escape", '"'), or as Parquet"""
 )
-
-
-Survey = Literal["quoting", "spellings"]
-"""The attribute of `FileDecisions` that a pass through a file settles."""
-
-
-class SurveyNeeded(Exception):
-    """The next rows need a pass through the file, which their reader may not make. The reader is then unusable."""
-
-    def __init__(self, survey: Survey) -> None:
-        super().__init__(survey)
-        self.survey = survey
 
 
 @dataclass(slots=True)
@@ -84,7 +79,7 @@ class CsvRows:
     """Reads the rows after the header. A row that cannot be parsed becomes an `Unreadable`.
 
     Attributes:
-        header: The file's header, or None if it is empty or the options name the columns.
+        header: The names in the file's header. There are none if it is empty, or if the options name the columns.
         types: The types to which columns are converted.
         decisions: The conclusions so far, which other readers of the file may share.
         line_chars: The mean length of the file's first lines.
@@ -101,19 +96,27 @@ class CsvRows:
         is_tsv: bool,
         reopen: Callable[[], ContextManager[Iterator[str]]],
         decisions: FileDecisions | None = None,
-        on_repeated_header: Callable[[int], None] = lambda line: None,
+        conventions: Conventions | None = None,
+        survey_files: Callable[[Survey], None] = leave_to_client,
+        infers_types: bool = False,
+        folder_columns: Collection[str] = (),
     ) -> None:
         """Read the header row. Raises BadRequest if the header does not match the rows below it.
 
         `fields` come from the type hints of the function that receives the rows, and `options.types` overrides them.
-        `reopen` opens the file a second time, to look at all of it. `on_repeated_header` receives a line number.
+        `reopen` opens the file a second time, to look at all of it. With `infers_types`, the other columns get the
+        types of the `conventions`. See `OpenRequest` for the rest.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self.text = text
         self.seek = text.seek
         self._options = options
         self._reopen = reopen
-        self._on_repeated_header = on_repeated_header
+        self._conventions = conventions
+        self._survey_files = survey_files
+        self._spellings: Spellings | None = None
+        self._header_lines: set[int] = set()
+        """The lines of the current block that repeat the header."""
         self._row_lines: list[str] = []
         self._pending_lines: deque[str] = deque()
         """Lines that were read ahead, or that must be parsed again because an unclosed quote had joined them."""
@@ -122,6 +125,9 @@ class CsvRows:
         sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
         if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
+        if conventions is not None and not options.columns:
+            title_lines = count_title_lines(sample, delimiter or "\t" * is_tsv or DELIMITERS, [*fields, *options.types])
+            sample, skip_lines = sample[title_lines:], skip_lines + title_lines
         last_skipped = deque(islice(text, skip_lines), maxlen=1)
         self._skip_lines = skip_lines
         self.line_chars = len(text.sample) // max(1, len(sample)) + 1
@@ -150,19 +156,48 @@ class CsvRows:
         self._header_cells = self._split_skipped("".join(last_skipped)) if options.columns else []
         self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
         self._width = len(self._columns)
-        names = tuple(self._columns)
-        self._choose_parsers(fields)
-        self.header = self._describe_header(names, fields) if names and not options.columns else None
+        self.header = () if options.columns else tuple(self._columns)
+        self._match_columns(fields, folder_columns)
+        self._choose_parsers(fields, self._inferred_types() if infers_types else {})
+        if conventions is not None and self.delimiter == ";" and options.decimal is None:
+            # A nightly job may need this after the file is gone.
+            conventions.separators = conventions.separators | self._count_spellings([rows], NUMBER_KINDS).separators
         self._may_convert_header = self._could_be_row(self._header_cells)
         self._record_class = None if options.spreadsheet else record_class_for(self._columns)
         """None if each row must be converted alone."""
 
+    @property
+    def allows_decimal_comma(self) -> bool:
+        """Whether a column of cells such as 1,5 counts as numbers. In a file with commas, they may be lists."""
+        return self._options.decimal == "," or self._options.decimal is None and self.delimiter != ","
+
     def read(self, count: int, size_bytes: int) -> Block:
-        count = min(count, _BLOCK_ROWS)
-        return self._block_of([] if self._pending_lines else self.text.read_lines(count, size_bytes), count)
+        return self._without_headers(partial(self._read_rows, min(count, _BLOCK_ROWS), size_bytes))
 
     def read_columns(self, size: int, max_chars: int) -> Block:
         """Read about `size` characters. The records are `ColumnRows` if all are plain, and shorter than `max_chars`."""
+        return self._without_headers(partial(self._read_columns, size, max_chars))
+
+    def _without_headers(self, read: Callable[[], Block]) -> Block:
+        """Return the next block that has a row, without the lines that repeat the header."""
+        while True:
+            self._header_lines = set()
+            block = read()
+            if not self._header_lines or self._conventions is None:
+                return block
+            records = dict(zip(*block, strict=True))
+            for line in self._header_lines:
+                if self._width > 1 or isinstance(records[line], Unreadable):
+                    del records[line]
+                elif not self._options.columns:
+                    records[line] = self.text.unreadable(line, self._header_cells[0], _HEADER_OR_VALUE)
+            if records:
+                return Block.of(records)
+
+    def _read_rows(self, count: int, size_bytes: int) -> Block:
+        return self._block_of([] if self._pending_lines else self.text.read_lines(count, size_bytes), count)
+
+    def _read_columns(self, size: int, max_chars: int) -> Block:
         text = "" if self._pending_lines else self.text.read_text(size)
         with suppress(ValueError):
             if text and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
@@ -212,15 +247,32 @@ class CsvRows:
     def tell(self) -> Any:
         return None if self._pending_lines else self.text.tell()
 
-    def first_cells(self) -> dict[str, tuple[str, ...]]:
-        """Return the cells of each column in the sample of the file's beginning, wherever the reader is."""
-        lines = _lines_of(self.text.sample)[self._skip_lines :]
-        reader = self._parse(lines if self.text.is_sample_complete else lines[:-1])
-        rows: list[list[str]] = []
-        while block := _read_leniently(reader):
-            rows += [row for row in block if len(row) >= self._width and "".join(row).strip(BLANK)]
-        header_rows = 0 if self._options.columns else 1
-        return dict(zip(self._columns, zip(*rows[header_rows:], strict=False), strict=False))
+    def sample_cells(self, max_rows: int) -> dict[str, set[str]]:
+        """Return the different cells of each column in the first rows, without padding and missing values."""
+        cells: dict[str, set[str]] = {}
+        rows_left, chars_left = max_rows, _MAX_SAMPLE_CHARS
+        for block in self._all_rows():
+            rows = [row[: self._width] for row in block if len(without_trailing_blanks(row)) <= self._width <= len(row)]
+            rows = [row for row in rows if row != self._header_cells]
+            for name, column in zip(self._columns, zip(*rows, strict=True), strict=False):
+                cells.setdefault(name, set()).update(map(str.strip, set(column).difference(self._options.nulls)))
+            rows_left, chars_left = rows_left - len(block), chars_left - len(block) * self.line_chars
+            if rows_left <= 0 or chars_left <= 0:
+                break
+        return {name: found.difference(self._options.nulls) for name, found in cells.items()}
+
+    def find_separators(self) -> set[str]:
+        """Return the decimal separators in the first rows that have any."""
+        has_numbers = any(kind_of(field.type) in NUMBER_KINDS for field in self._fields)
+        blocks = self._all_rows() if has_numbers else ()
+        return next(filter(None, (self._count_spellings([rows], NUMBER_KINDS).separators for rows in blocks)), set())
+
+    def _all_rows(self) -> Iterator[list[list[str]]]:
+        """Yield the file's rows in blocks, with the header, wherever the reader is."""
+        with nullcontext(iter(_lines_of(self.text.sample))) if self.text.is_sample_complete else self._reopen() as file:
+            reader = self._parse(line.lstrip("\ufeff") for line in islice(file, self._skip_lines, None))
+            while rows := _read_leniently(reader):
+                yield rows
 
     def survey(self, survey: Survey) -> None:
         """Make a pass through the file now, unless its conclusion is known."""
@@ -235,11 +287,6 @@ class CsvRows:
 
     # -- the header ---------------------------------------------------------------------------------------------------
 
-    def _describe_header(self, names: tuple[str, ...], fields: Mapping[str, Field]) -> CsvHeader:
-        matched = [name for name in self._columns if name in fields or name in self._options.types]
-        file = encodable(self.text.name)
-        return CsvHeader(file, names, tuple(map(simplified_name, [*matched, *cells_in(file)])))
-
     def _split_skipped(self, line: str) -> list[str]:
         return next(iter(_read_leniently(self._parse([line.lstrip("\ufeff")]))), [])
 
@@ -251,30 +298,46 @@ class CsvRows:
         return not any(cell[:1].isalpha() and cell not in self._options.nulls for cell in numbers)
 
     def _find_header(self, numbers: Sequence[int], cells: list[Any]) -> None:
-        """Report the first row that repeats the header, given the cells of each column of a converted block."""
+        """Note the rows that repeat the header, given the cells of each column of a converted block."""
         if self._may_convert_header and all(map(contains, cells, self._header_cells)):
-            rows = list(map(list, zip(*cells, strict=True)))
-            if self._header_cells in rows:
-                self._on_repeated_header(numbers[rows.index(self._header_cells)])
+            rows = zip(numbers, *cells, strict=True)
+            self._header_lines.update(number for number, *row in rows if row == self._header_cells)
 
     # -- cells --------------------------------------------------------------------------------------------------------
 
-    def _choose_parsers(self, hinted: Mapping[str, Field]) -> None:
-        options = self._options
-        self._columns = _match_names(self._columns, [*hinted, *options.types])
-        for name in options.types if self._columns else ():
-            if name not in self._columns and f"/{name}=" not in f"/{self.text.name}":  # or a partition column
+    def _match_columns(self, hinted: Mapping[str, Field], folder_columns: Collection[str]) -> None:
+        declared, is_current = self._options.types, self._conventions is not None
+        self._columns = match_names(self._columns, {**hinted, **declared}, splits_words=is_current)
+        for name in declared if self._columns else ():
+            if name not in self._columns and name not in match_names(list(folder_columns), declared):
                 raise BadRequest(
                     f"types= names {name!r}, but there is no such column{did_you_mean(name, self._columns)}"
                 )
-        explicit = {name: Field(type_of_hint(cls), cls is not str) for name, cls in options.types.items()}
-        fields = [explicit.get(name) or hinted.get(name) or Field(None) for name in self._columns]
+
+    def _inferred_types(self) -> dict[str, str]:
+        """Return the types of the undeclared columns of numbers. This file decides those that the job has not met."""
+        if self._conventions is None or (known := self._conventions.types) is None:
+            return {}
+        names = [name for name in self._columns if name not in self._options.types]
+        if not all(name in known for name in names):
+            samples = self.sample_cells(SAMPLE_ROWS).items()
+            found = {name: infer_type(cells, allows_comma=self.allows_decimal_comma) for name, cells in samples}
+            self._conventions.types = known = found | known
+        return {name: known[name] for name in names if known.get(name) in NUMBER_KINDS}
+
+    def _choose_parsers(self, hinted: Mapping[str, Field], inferred: Mapping[str, str]) -> None:
+        options = self._options
+        given = {name: Field(kind, True) for name, kind in inferred.items()}
+        given |= {name: Field(type_of_hint(cls), cls is not str) for name, cls in options.types.items()}
+        fields = [given.get(name) or hinted.get(name) or Field(None) for name in self._columns]
         self.types: dict[str, ColumnType] = {
             name: field.type for name, field in zip(self._columns, fields, strict=True)
         }
         self._fields = fields
         by_name = dict(zip(self._columns, fields, strict=True))
-        self._converter = ColumnConverter(by_name, options, self.delimiter, self._survey)
+        self._converter = ColumnConverter(
+            by_name, options, self.delimiter, self._survey, inferred, has_missing_words=self._conventions is not None
+        )
 
     def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
         """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
@@ -312,7 +375,7 @@ class CsvRows:
         if isinstance(row, Unreadable):
             return row
         if list(row) == self._header_cells:
-            self._on_repeated_header(number)
+            self._header_lines.add(number)
         if self._options.spreadsheet:
             row = list(map(without_formula_escape, row))
         record: dict[str, Any] = dict(zip(self._columns, row, strict=True))
@@ -355,15 +418,27 @@ class CsvRows:
         """Return how the file spells numbers and dates. The first call reads the whole file."""
         if self.decisions.spellings is None:
             self._check_may_survey("spellings")
-            spellings = Spellings()
-            with self._reopen() as file:
-                reader = self._parse(islice(file, self._skip_lines, None))
-                while rows := _read_leniently(reader):
-                    columns = zip(*(row for row in rows if len(row) >= self._width), strict=False)
-                    for name, field, cells in zip(self._columns, self._fields, columns, strict=False):
-                        spellings.add(name, kind_of(field.type), cells)
-            self.decisions.spellings = spellings
-        return self.decisions.spellings
+            self.decisions.spellings = self._count_spellings(self._all_rows())
+        if self._spellings is None:
+            self._spellings = copy.copy(self.decisions.spellings)  # other readers share the original
+            if self.delimiter == ";" and self._conventions is not None:
+                self._spellings.in_other_files = partial(self._separators_of_job, self._conventions)
+        return self._spellings
+
+    def _separators_of_job(self, conventions: Conventions) -> set[str]:
+        if not conventions.has_all_separators:
+            self._survey_files("separators")
+        return conventions.separators
+
+    def _count_spellings(self, blocks: Iterable[list[list[str]]], kinds: Collection[str] | None = None) -> Spellings:
+        """Count the spellings in the columns of these kinds, or in all."""
+        spellings = Spellings()
+        for rows in blocks:
+            columns = zip(*(row for row in rows if len(row) >= self._width), strict=False)
+            for name, field, cells in zip(self._columns, self._fields, columns, strict=False):
+                if kinds is None or kind_of(field.type) in kinds:
+                    spellings.add(name, kind_of(field.type), cells)
+        return spellings
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
@@ -373,6 +448,8 @@ class CsvRows:
             raise BadRequest(f"its header cannot be read: {header.reason}")
         if problem := self.text.encoding_problem("".join(header)):
             raise BadRequest(f"in its header, {problem}")
+        if "\0" in "".join(header):
+            raise BadRequest(HAS_NULS)
         is_exact = "".join(self._row_lines) == CsvWriter(self.delimiter).format_header(header)  # as PALM writes it
         names = header if is_exact else without_trailing_blanks([name.strip() for name in header])
         names = list(map(without_formula_escape, names)) if self._options.spreadsheet else names
@@ -502,17 +579,6 @@ class CsvRows:
 
 def _lines_of(text: str) -> list[str]:
     return io.StringIO(text, newline="").readlines()
-
-
-def _match_names(columns: list[str], fields: list[str]) -> list[str]:
-    """Rename each column to the field whose name differs only in case and spaces, as `order_id` from `Order ID`."""
-
-    missing = {simplified_name(field): field for field in fields if field not in columns}
-    names = [name if name in fields else missing.get(simplified_name(name), name) for name in columns]
-    for name, count in Counter(names).items():
-        if count > 1:
-            raise BadRequest(f"{count} columns match the field {name!r}: name them with skip_lines=1 and columns=[...]")
-    return names
 
 
 def _read_leniently(reader: Iterator[list[str]]) -> list[list[str]]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Callable, Container, Iterable, Mapping, NamedTuple, Protocol, Sequence
 
 from palm.connectors.files.formats.block import Block
+from palm.connectors.files.formats.conventions import Conventions, Survey, leave_to_client
 from palm.connectors.files.formats.csv_rows import FileDecisions
 from palm.connectors.files.formats.csv_writer import CsvWriter
 from palm.connectors.files.formats.line_batches import Opener
@@ -44,6 +45,8 @@ class OpenRequest(NamedTuple):
         hinted_fields: Returns the fields that the receiving function expects.
         stack: Closes the file.
         decisions: The conclusions about a CSV file that its readers share.
+        conventions: Those about the job's files, or None for a file that release 0.16.0 has begun.
+        survey_files: Completes one of the `conventions`, or raises SurveyNeeded.
     """
 
     location: Location
@@ -53,6 +56,14 @@ class OpenRequest(NamedTuple):
     hinted_fields: Callable[[], Mapping[str, Field]]
     stack: ExitStack
     decisions: FileDecisions | None = None
+    conventions: Conventions | None = None
+    survey_files: Callable[[Survey], None] = leave_to_client
+
+    def row_fields(self) -> Mapping[str, Field]:
+        """Return the fields to which a reader of Parquet or JSON Lines fits its rows."""
+        if self.conventions is None or self.options.chunk or not self.types.payload():
+            return {}
+        return self.hinted_fields()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

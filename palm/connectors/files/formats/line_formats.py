@@ -6,13 +6,16 @@ import io
 import re
 import shutil
 from collections import deque
-from itertools import islice, repeat
-from typing import Any, BinaryIO, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial
+from itertools import chain, islice, repeat
+from typing import Any, BinaryIO, Iterator, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.interfaces import Content, OpenRequest, Reader
+from palm.connectors.files.formats.json_fields import JsonFields, objects_in
 from palm.connectors.files.formats.text import BLANK, SAMPLE_BYTES, TextFile
 from palm.connectors.files.storage.locations import Location
 from palm.core.limits import MAX_PAYLOAD_BYTES
@@ -23,11 +26,13 @@ from palm.payloads.exported_json import describe_non_finite
 
 _JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
 """Matches a line that begins a multi-line JSON value."""
+_HEADER_LINES = 20
+"""The number of lines whose keys stand for the header of a JSON Lines file."""
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def open_lines(request: OpenRequest) -> Reader:
-    return _Lines(_open_at_first_record(request), is_json=False)
+    return Lines(_open_at_first_record(request), is_json=False)
 
 
 def open_json_lines(request: OpenRequest) -> Reader:
@@ -40,7 +45,10 @@ def open_json_lines(request: OpenRequest) -> Reader:
     # The file has bytes in base64, which pydantic would take for text.
     fields = request.types.payload() or {}
     request.types.add_source({name: with_base64(fields[name].type) for name in fields} or None)
-    return _Lines(text, is_json=True)
+    if not (row_fields := request.row_fields()):
+        return Lines(text, is_json=True)
+    reopen = partial(reopen_text, request.location, text)
+    return Lines(text, is_json=True, fields=JsonFields(row_fields, request.options, reopen))
 
 
 def write_lines(file: BinaryIO, content: Content) -> None:
@@ -61,6 +69,25 @@ def open_text(request: OpenRequest, *, any_newline: bool) -> TextFile:
     return TextFile(request.name, file, head, request.options.encoding, any_newline=any_newline)
 
 
+@contextmanager
+def reopen_text(location: Location, text: TextFile) -> Iterator[Iterator[str]]:
+    """Open a file a second time, for a pass through all of its lines."""
+    with location.open_for_reading(text.name) as file:
+        yield _bounded_lines(io.TextIOWrapper(file, text.encoding, "replace", ""))
+
+
+def _bounded_lines(file: io.TextIOWrapper) -> Iterator[str]:
+    """Yield the lines of a file. One that is too long for a message fails anyway, and so counts as blank."""
+    read_line = partial(file.readline, MAX_PAYLOAD_BYTES + 1)
+    for line in iter(read_line, ""):
+        if len(line) <= MAX_PAYLOAD_BYTES:
+            yield line
+            continue
+        while line and line[-1] not in "\r\n":
+            line = read_line()
+        yield "\n"
+
+
 def _open_at_first_record(request: OpenRequest) -> TextFile:
     text = open_text(request, any_newline=False)
     deque(islice(text, request.options.skip_lines), maxlen=0)
@@ -76,13 +103,20 @@ def _with_sample(location: Location, name: str, file: Any) -> tuple[BinaryIO, by
         return file, second_handle.read(SAMPLE_BYTES)
 
 
-class _Lines:
+class Lines:
     """Reads each line that is not blank as a record."""
 
-    def __init__(self, text: TextFile, *, is_json: bool) -> None:
+    def __init__(self, text: TextFile, *, is_json: bool, fields: JsonFields | None = None) -> None:
         self.text = text
         self.tell, self.seek = text.tell, text.seek
         self._is_json = is_json
+        self.fields = fields
+
+    @cached_property
+    def header(self) -> tuple[str, ...]:
+        """The keys of the first rows, if the function has fields."""
+        lines = islice(io.StringIO(self.text.sample, newline=""), _HEADER_LINES if self.fields else 0)
+        return tuple(dict.fromkeys(chain.from_iterable(objects_in(lines))))
 
     def read(self, count: int, size_bytes: int) -> Block:
         while lines := self.text.read_lines(count, size_bytes):
@@ -101,7 +135,9 @@ class _Lines:
             return []
         try:
             payloads = text.encode().splitlines()
-            if self._is_json:
+            if self.fields is not None and not self.fields.all_fit(payloads):
+                return []
+            if self._is_json and self.fields is None:
                 deque(map(_check_json, payloads), maxlen=0)  # also fails for a blank line
         except (ValueError, RecursionError):
             return []
@@ -116,9 +152,12 @@ class _Lines:
             elif (line := line.lstrip("\ufeff")).strip(BLANK):
                 try:
                     records[number] = payload = line.rstrip("\r\n").encode()
-                    if self._is_json:
+                    if self.fields is not None:
+                        records[number] = self.fields.fit(payload)
+                    elif self._is_json:
                         _check_json(payload)
                 except (ValueError, RecursionError) as error:
-                    problem = "; ".join(filter(None, [str(error), describe_non_finite(line)]))
+                    advice = describe_non_finite(line if self.fields is None else line.replace("NaN", "null"))
+                    problem = "; ".join(filter(None, [str(error), advice]))
                     records[number] = self.text.unreadable(number, line, problem)
         return records

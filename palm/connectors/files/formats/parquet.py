@@ -6,13 +6,14 @@ import math
 import re
 from decimal import Decimal
 from functools import cached_property
-from typing import Any, BinaryIO, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.block import Block, record_class_for
 from palm.connectors.files.formats.csv_writer import Rows
 from palm.connectors.files.formats.folder_cells import cells_in
+from palm.connectors.files.formats.headers import match_names
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
@@ -55,6 +56,7 @@ class ParquetRows:
     `tell` returns a row number, and `seek` skips the row groups before that row without reading them.
 
     Attributes:
+        header: The file's own names for its columns, if the function has `fields`.
         types: The types of the file's columns.
         row_count: The number of the file's rows.
         expected_stop_row: The row before which reading will probably stop. Later rows are not downloaded ahead.
@@ -68,12 +70,20 @@ class ParquetRows:
         job_types: JobTypes,
         chunk: int | None,
         select: Sequence[str] | None = None,
+        fields: Collection[str] = (),
+        root: str = "",
     ) -> None:
-        import_pyarrow()
+        """Columns get the names of the `fields` that they fill. `root` is the path above the file's `name`."""
+        pyarrow = import_pyarrow()
         from palm.connectors.files.formats.parquet_file import ParquetFile  # imports pyarrow
 
         self._name = name
-        self._file = ParquetFile(file, select, cells_in(name))
+        self._file = ParquetFile(file, select, cells_in(root + name))
+        self._schema = schema = self._file.schema
+        self.header: tuple[str, ...] = tuple(schema.names) if fields else ()
+        names = dict(zip(schema.names, match_names(schema.names, fields), strict=True))
+        if any(old != new for old, new in names.items()):
+            self._schema = pyarrow.schema([field.with_name(names[field.name]) for field in schema], schema.metadata)
         self.row_count = self._file.row_count
         self.expected_stop_row = self.row_count
         self._column_count = len(self._file.schema)
@@ -83,8 +93,8 @@ class ParquetRows:
         self._recent: list[Any] = []
         """The batches that the next chunk may need. `_recent_end` is the number of the row after them."""
         self._recent_end = 0
-        self._columns = _Columns(self._file.schema, job_types.payload)
-        self.types = self._columns.types | dict.fromkeys(self._file.untyped_columns)
+        self._columns = _Columns(self._schema, job_types.payload)
+        self.types = self._columns.types | {names[name]: None for name in self._file.untyped_columns}
         self.nanosecond_times = self._columns.nanosecond_times
         self._records: Iterator[bytes | Unreadable] | None = None
         self._chunks: Any = None
@@ -135,7 +145,10 @@ class ParquetRows:
         return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
 
     def _batches(self, batch_rows: int) -> Iterator[Any]:
-        return self._file.batches(range(self._next_row, self.expected_stop_row), batch_rows)
+        batches = self._file.batches(range(self._next_row, self.expected_stop_row), batch_rows)
+        if self._schema is self._file.schema:
+            return batches
+        return (type(batch).from_arrays(batch.columns, schema=self._schema) for batch in batches)
 
     def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
         max_rows = _MAX_WIDE_BATCH_ROWS if self.gives_wide_tables() else _MAX_CHUNK_BATCH_ROWS
@@ -162,7 +175,7 @@ class ParquetRows:
 
     @cached_property
     def _record_class(self) -> Callable[..., Any] | None:
-        return None if self._columns.has_maps else record_class_for(self._file.schema.names)
+        return None if self._columns.has_maps else record_class_for(self._schema.names)
 
     def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> list[bytes]:
         """Return the payloads of all rows, or nothing if they must be encoded one by one."""

@@ -30,7 +30,7 @@ def open_parquet(request: OpenRequest) -> Reader:
         if columns:  # it would send a request for each small read
             file = stack.enter_context(location.open_for_reading(name, decompress=False))
         file = stack.enter_context(compression_codec("gzip")(file, mode="rb"))
-    parquet = ParquetRows(name, file, request.types, options.chunk, options.select)
+    parquet = ParquetRows(name, file, request.types, options.chunk, options.select, request.row_fields(), location.root)
     request.types.add_source(None if options.chunk else parquet.types)
     return parquet
 

@@ -56,6 +56,8 @@ def _detect_format(request: OpenRequest) -> Format | None:
     with location.open_for_reading(name) as file:
         head = file.read(MAX_PAYLOAD_BYTES + SAMPLE_BYTES).removeprefix(codecs.BOM_UTF8).strip()
     first_line, _, rest = head.partition(b"\n")
+    if b"NaN" in first_line and request.row_fields():
+        first_line = first_line.replace(b"NaN", b"null")
     try:
         msgspec.json.decode(first_line or b"null", type=msgspec.Raw)
     except (ValueError, RecursionError):

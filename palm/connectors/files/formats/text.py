@@ -6,26 +6,18 @@ import codecs
 import io
 import logging
 import re
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any, BinaryIO, Iterator
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.text.encodings import encoding_of
 from palm.errors import BadRequest
 from palm.named_jobs.unreadable import Unreadable
 
 SAMPLE_BYTES = 1 << 16
-"""How much of a file's beginning is used to detect its encoding, line endings and delimiter."""
+"""How much of a file's beginning is used to detect its line endings and delimiter."""
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # checked before UTF-16, whose byte order mark is a prefix of this one
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-_MARKS = tuple(mark for mark, _ in _BYTE_ORDER_MARKS)
 _NOT_TEXT = {
     b"\x1f\x8b": "compressed with gzip: add .gz to its name",
     b"PK\x03\x04": "a ZIP archive or an Excel workbook: unpack it, or export it as CSV",
@@ -38,6 +30,8 @@ _READ_WHOLE = (
     "to send each file as one message, start a new job with --format whole, or format='whole' in Python "
     "(any old output stays)"
 )
+HAS_NULS = "its text has NUL characters: name the file's encoding, for example with encoding='utf-16-le'"
+_NUL_BETWEEN_LETTERS = re.compile(r"\0{0,3}[ -~](?:\0{1,3}[^\0]){2}")
 _UNDECODED = re.compile("[\udc00-\udcff]")
 BLANK = " \t\r\n\xa0\x1a"
 """The characters that a line may contain and still count as blank. Ctrl-Z is included because some Windows programs end
@@ -72,11 +66,12 @@ class TextFile:
             if head.startswith(magic):
                 raise BadRequest(f"it is not text, but {kind}")
         self.name = name
-        self.encoding = _detect_encoding(head, encoding)
-        self._may_be_utf8 = not codecs.lookup(self.encoding).name.startswith("utf")
-        if encoding and not _is_same_encoding(self.encoding, encoding) and not head.startswith(_MARKS):
-            self.warn(f"looks like {self.encoding.upper()}, and is read as such in spite of encoding={encoding!r}")
+        self.encoding = encoding_of(head, encoding)
+        if (codec := codecs.lookup(self.encoding).name) in ("utf-16", "utf-32"):  # these codecs insist on a mark
+            self.encoding = f"{codec}-le"
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
+        if _NUL_BETWEEN_LETTERS.match(self.sample):  # valid UTF-8, so no line would fail
+            raise BadRequest(HAS_NULS)
         self._is_binary = head.startswith(_MEDIA_SIGNATURES) or "\0" in self.sample
         if head.startswith(_MEDIA_SIGNATURES) and not _UNDECODED.search(self.sample):  # no line may fail and say so
             self.warn(f"is not text, but is split into lines: {_READ_WHOLE}")
@@ -102,9 +97,6 @@ class TextFile:
                 while len(line) > MAX_PAYLOAD_BYTES and line[-1] not in "\r\n":
                     line = readline()
                 break
-        for number, line in enumerate(lines if self._may_be_utf8 else (), self.line_number + 1):
-            if self._may_be_utf8 and not line.isascii():
-                self._check_for_utf8(number, line)
         self.line_number += len(lines)
         return lines
 
@@ -113,21 +105,12 @@ class TextFile:
         add them to `line_number`.
         """
         number = self.line_number
-        if self._may_be_utf8:  # each line must be checked
-            text = "".join(self.read_lines(size, size))
-        else:
-            text = self._text.read(size) + "".join(self.read_lines(1, 1))
+        text = self._text.read(size) + "".join(self.read_lines(1, 1))
         self.line_number = number
         return text
 
     def last_line_numbers(self, count: int) -> range:
         return range(self.line_number - count + 1, self.line_number + 1)
-
-    def _check_for_utf8(self, number: int, line: str) -> None:
-        with suppress(UnicodeError):
-            if line.encode(self.encoding, "surrogateescape").decode() != line:
-                self._may_be_utf8 = False
-                self.warn(f"looks like UTF-8 in line {number}, but is read with encoding={self.encoding!r}")
 
     def warn(self, text: str) -> None:
         logging.getLogger("palm.client").warning("%s %s", self.name, text)
@@ -171,29 +154,3 @@ def mark_at(lines: int, offset: int) -> list[Any]:
 def byte_offset_of(mark: Any) -> int:
     """Return the number of bytes before a value of `TextFile.tell`."""
     return int(mark[1], 16) % 2**64  # the higher bits are the state of the decoder
-
-
-def _is_same_encoding(detected: str, requested: str) -> bool:
-    """Whether the detected encoding is the requested one, possibly with a byte order."""
-    return codecs.lookup(detected).name.startswith(codecs.lookup(requested).name.removesuffix("-sig"))
-
-
-def _detect_encoding(head: bytes, requested: str | None) -> str:
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if head.startswith(mark):
-            return encoding
-    if requested and codecs.lookup(requested).name.startswith("utf-32"):
-        return requested
-    # In UTF-16, every other byte of digits, punctuation and Latin letters is zero.
-    even, odd = head[::2].count(0), head[1::2].count(0)
-    if max(even, odd) > max(len(head) // 8, 4 * min(even, odd), 1):
-        return "utf-16-be" if even > odd else "utf-16-le"
-    if requested is None:
-        return "utf-8"
-    try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(head)
-    except UnicodeDecodeError:
-        return requested
-    # Prefer UTF-8 to the given encoding if the sample is valid non-ASCII UTF-8. That almost never happens by accident,
-    # and a directory often contains files in both encodings.
-    return requested if text.isascii() else "utf-8"

@@ -17,12 +17,12 @@ from palm.named_jobs.data_warnings import DataWarnings
 def check_column_options(options: ReadOptions, url: str, listing: Sequence[FileInfo]) -> None:
     """Raise BadRequest if `select` would meet another format, and warn if no file would use `columns`."""
     for file in listing if options.select else ():
-        if not _may_have_format(file, "parquet", options):
+        if not may_have_format(file, "parquet", options):
             raise BadRequest(
                 f"select= applies only to Parquet files, and not to {file.name} in {url}: use a glob such as "
                 "*.parquet, or pass format='parquet' if the file is one"
             )
-    if options.columns and listing and not any(_may_have_format(file, "csv", options) for file in listing):
+    if options.columns and listing and not any(may_have_format(file, "csv", options) for file in listing):
         logging.getLogger("palm.client").warning(
             "columns= has no effect on %s, because it names the columns of CSV files without a header: to read only "
             "some columns of Parquet files, use select=",
@@ -32,9 +32,9 @@ def check_column_options(options: ReadOptions, url: str, listing: Sequence[FileI
 
 def warn_of_unused_types(options: ReadOptions, url: str, listing: Sequence[FileInfo], warnings: DataWarnings) -> None:
     """Warn of the entries of `types` that apply neither to a CSV file nor to a folder such as `day=2026-12-01`."""
-    if not options.types or not listing or any(_may_have_format(file, "csv", options) for file in listing):
+    if not options.types or not listing or any(may_have_format(file, "csv", options) for file in listing):
         return
-    in_folders = {column for file in listing for column in cells_in(file.name)}
+    in_folders = {column for file in listing for column in cells_in(f"{url}/{file.name}")}
 
     def describe(columns: list[str]) -> str:
         return (
@@ -46,7 +46,7 @@ def warn_of_unused_types(options: ReadOptions, url: str, listing: Sequence[FileI
     warnings.warn_of_all("unused type", [column for column in options.types if column not in in_folders], describe)
 
 
-def _may_have_format(file: FileInfo, format: Format, options: ReadOptions) -> bool:
+def may_have_format(file: FileInfo, format: Format, options: ReadOptions) -> bool:
     if options.format:
         return options.format == format
     if has_gzip_suffix(file.name):

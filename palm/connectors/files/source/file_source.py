@@ -14,7 +14,6 @@ from typing import Any, Callable, Iterator, Mapping, Sequence
 import msgspec
 
 from palm.connectors.files.formats.block import Block
-from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.parquet import ParquetRows
@@ -24,8 +23,9 @@ from palm.connectors.files.source import chunks, parquet_checksum
 from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.hashed_records import as_hashed
-from palm.connectors.files.source.header_check import HeaderCheck
 from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.source.renamed_columns import check_renamed, header_of
+from palm.connectors.files.source.source_surveys import SourceSurveys
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
 from palm.connectors.files.storage.read_ahead import ReadAhead, small_file_bytes
@@ -46,6 +46,8 @@ BATCH_BYTES = 4 << 20
 """A batch of records ends as soon as its total size reaches this limit."""
 
 _NO_MORE_FILES = "last"
+_WITH_CONVENTIONS = " c"
+"""The end of a position's version, unless release 0.16.0 has begun the file. See `Conventions`."""
 
 
 class Position(msgspec.Struct):
@@ -87,7 +89,9 @@ class FileSource:
         self._location = location
         self._options = options
         self._partitions = Partitions([])
-        self._headers = HeaderCheck(location.url, options, types.warnings)
+        self._surveys = SourceSurveys(location, listing, options, types)
+        self._old_file = ""
+        """The name of the file that release 0.16.0 has begun, if any."""
         self._constants: dict[str, Any] = {}
         """The partition columns of the current file."""
         self._stack = ExitStack()
@@ -113,8 +117,10 @@ class FileSource:
             batch = None
             if position != returned:
                 self._read_ahead = None
+                self._surveys.begin(has_begun=position is not None)
                 batch = self._restore(position)
             batch = batch or self._next_batch()
+            self._surveys.save()
         except (JobChanged, ConnectorError):
             raise
         except Exception as error:  # every filesystem and decompressor has its own exceptions
@@ -239,7 +245,7 @@ class FileSource:
         self._next_file += 1
         current.file, current.version, current.records, current.checksum, current.is_at_end = (
             file.name,
-            self._version(file),
+            self._version(file) + ("" if file.name == self._old_file else _WITH_CONVENTIONS),
             0,
             0,
             False,
@@ -247,16 +253,25 @@ class FileSource:
         self._stack.close()
         self._prepare_file(self._next_file - 1)
         fields = self._hinted_fields if use_hints else dict
-        self._reader, self._format = open_reader(
-            OpenRequest(self._location, file.name, self._options, self._types, fields, self._stack)
+        conventions = None if file.name == self._old_file else self._surveys.conventions
+        request = OpenRequest(
+            self._location,
+            file.name,
+            self._options,
+            self._types,
+            fields,
+            self._stack,
+            None,
+            conventions,
+            self._surveys.survey,
         )
-        if use_hints and isinstance(self._reader, CsvRows) and self._reader.header:
-            self._headers.add([self._reader.header])
-            self._headers.choose_first()
-        checks = FrameChecks(
-            self._location.url, self._reader, self._options, self._types, self._partitions.text_columns
-        )
-        self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
+        self._reader, self._format = open_reader(request)
+        self._constants = self._partitions.columns_of(request, self._format, getattr(self._reader, "header", ()))
+        if use_hints and (header := header_of(request, self._reader, self._constants)):
+            self._surveys.choose_first(header)
+            check_renamed(request, self._reader, header)
+            self._surveys.headers.add([header])
+        checks = FrameChecks(self._location.url, self._reader, self._types)
         self._chunks = chunks.ChunkReader(
             file.name, self._reader, self._format, self._options, self._constants, self._types, checks
         )
@@ -330,10 +345,13 @@ class FileSource:
             )
 
     def _continue_file(self, saved: Position) -> None:
-        is_unchanged = saved.version == self._version(self._files[self._next_file])
+        is_unchanged = saved.version.removesuffix(_WITH_CONVENTIONS) == self._version(self._files[self._next_file])
         if is_unchanged and saved.is_at_end:
             self._next_file += 1
             return
+        if saved.records and not saved.version.endswith(_WITH_CONVENTIONS):
+            self._old_file = saved.file
+            is_unchanged &= self._options.encoding is None  # that release may have overruled the option
         self._open_next()
         if is_unchanged and saved.mark is not None and self._reader is not None:
             self._reader.seek(saved.mark)
