@@ -14,6 +14,11 @@ from palm.core.route import Branching
 from palm.tasks.queries import Queries, query
 from palm.tasks.records import Lane, route_pattern
 
+WHERE_PIPELINES_WAIT = (
+    "a pipeline runs its earlier stages and waits at the paused one, but a route whose stages are sent as messages "
+    "(with branches, with a join, or after a stage with several results) is held whole"
+)
+
 
 def paused_targets(namespace: str) -> Queries[set[str]]:
     rows = yield from query("SELECT target FROM palm_task_pauses WHERE namespace = ?", [namespace])

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
 
 import palm
+from palm.cli.main import main
 from palm.tasks.table import TaskTable
 from palm.tasks.waits import oldest_waits_s
 from palm.testing import Simulation, simulate
@@ -63,3 +65,9 @@ def test_backlog_before_the_paused_stage_counts_as_waiting_and_that_at_it_does_n
     client.enqueue_many(ROUTE, [0, 30, 0])
     sim.run(10)
     assert on_table(client, oldest_waits_s).keys() == {"shop"}
+
+
+def test_command_says_which_routes_are_held_whole(tmp_path, capsys) -> None:
+    journal = "--journal", f"sqlite:///{tmp_path}/journal.db"
+    assert main(["tasks", "enqueue", "shop.mail", *journal]) == main(["tasks", "pause", "shop.mail", *journal]) == 0
+    assert re.search("sent as messages .* is held whole", capsys.readouterr().err)
