@@ -120,8 +120,19 @@ export class PalmTask {
   results<T = unknown>(options: WaitOptions & { returns: "json" }): Promise<T[]>;
   /** Cancels the task, so that it does not start or its result is discarded. Resolves to false if it had already finished. */
   cancel(): Promise<boolean>;
-  /** Runs a failed or cancelled task again, with the same id and payload. It fails with BadRequest for any other. */
-  replay(): Promise<void>;
+  /**
+   * Resumes a failed or cancelled task at its failed stage. It fails with BadRequest for any other task, and for one
+   * whose replay could repeat an effect. The message then has the reason, and the command that forces the replay.
+   */
+  replay(options?: ReplayOptions): Promise<void>;
+}
+
+/** The switches of a replay. Both are true by default. */
+export interface ReplayOptions {
+  /** With false, starts from the first stage, which repeats the stages that have succeeded. */
+  resume?: boolean;
+  /** With false, also replays a task that was compensated, or whose failed stage may have had its effect. */
+  safe?: boolean;
 }
 
 /** The state of a background task at one moment. */
@@ -131,6 +142,8 @@ export interface TaskInfo {
   readonly state: "waiting" | "running" | "done" | "failed";
   /** The route as text, such as "mail.render -> mail.send". */
   readonly route: string;
+  /** The "server.function" at which the task waits, runs or has failed. A task that is done has none. */
+  readonly stage?: string;
   readonly priority: number;
   readonly key?: string;
   readonly limit?: number;

@@ -60,7 +60,7 @@ export class PalmTask {
       .map((name) => [`${name}At`, new Date(task[`${name}_at`] * 1000)]);
     const { id, state, route, priority, attempts } = task;
     const error = task.error ? errorOfProblem(task.error) : undefined;
-    const optional = ["limit", "progress"].filter((name) => task[name] != null).map((name) => [name, task[name]]);
+    const optional = ["stage", "limit", "progress"].filter((name) => task[name] != null).map((name) => [name, task[name]]);
     return { id, state, route, priority, key: task.key ?? undefined, ...Object.fromEntries([...times, ...optional]), attempts, error };
   }
 
@@ -90,8 +90,15 @@ export class PalmTask {
     return true;
   }
 
-  async replay() {
-    (await this.#request("POST", "/replay", { isIdempotent: false })).check();
+  async replay({ resume = true, safe = true, ...unknown } = {}) {
+    if (Object.keys(unknown).length) {
+      throw new PalmError("BadRequest", `replay has no option ${Object.keys(unknown).join(" or ")}`, true);
+    }
+    const query = resume === true && safe === true ? "" : `?${new URLSearchParams({ resume, safe })}`;
+    const { warning } = (await this.#request("POST", `/replay${query}`, { isIdempotent: false })).json();
+    if (warning) {
+      console.warn(`palm: ${warning}`);
+    }
   }
 
   async #awaitResults({ timeoutMs = TIMEOUT_MS, signal }) {

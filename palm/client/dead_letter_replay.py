@@ -11,8 +11,8 @@ from typing import NamedTuple, Sequence
 
 from palm.core.message import StageInput
 from palm.core.route import RouteText, parse_route
-from palm.errors import BadRequest
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore, StoredDeadLetter
+from palm.messaging.replay_refused import ReplayRefused
 from palm.tasks.commands import palm_command
 
 _CRASHED_SERVER = re.compile(r"(?:\d+ instances of |function '[^']*' of server ')([^ ']+)(?: died|' appears)")
@@ -29,7 +29,7 @@ class Replay(NamedTuple):
 
 def plan_replays(
     store: DeadLetterStore, letters: Sequence[StoredDeadLetter], *, resume: bool, **options: str
-) -> tuple[list[Replay], dict[int, BadRequest]]:
+) -> tuple[list[Replay], dict[int, ReplayRefused]]:
     """Return the messages to send, and the refusals by id. `options` go into the command that forces a replay."""
     if not resume:
         return [Replay(stored, stored.letter.route, stored.letter.payload) for stored in letters], {}
@@ -43,10 +43,12 @@ def plan_replays(
             replays.append(Replay(stored, letter.route, letter.payload))
         else:
             words = f"dlq replay {stored.id} --no-resume"
-            command = palm_command(words, store.namespace, **store.command_options, **options)
-            refusals[stored.id] = BadRequest(
-                f"dead letter {stored.id} cannot resume, because the input of its failed stage is missing. To start "
-                f"from the first stage, which repeats those that have succeeded, run `{command}`"
+            refusals[stored.id] = ReplayRefused(
+                subject=f"dead letter {stored.id}",
+                reason="it would repeat earlier stages, because the input of its failed stage is missing",
+                command=palm_command(words, store.namespace, **store.command_options, **options),
+                resume=False,
+                safe=True,
             )
     return replays, refusals
 

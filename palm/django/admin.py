@@ -6,7 +6,7 @@ It reads the journal without importing any task, so it also shows those whose fu
 from __future__ import annotations
 
 import json
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Iterator, NamedTuple
 from urllib.parse import urlencode
 
@@ -34,6 +34,7 @@ from palm.errors import (
 from palm.tasks import explanations, workers
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.records import SCHEDULE_KEY
+from palm.tasks.replay_notices import parent_notices, refusal_notices
 from palm.tasks.requests import check_id
 from palm.tasks.schedules import Schedules
 from palm.tasks.stored_tasks import StoredTask
@@ -156,6 +157,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             "has_view_permission": True,
             "task": info,
             "state": "cancelled" if info.is_cancelled else info.state,
+            "has_stages": info.stage != info.route,
             "why": why and _text(why),
             "due": to_datetime(info.due_at),
             "start_by": to_datetime(info.start_by),
@@ -188,25 +190,51 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
 
     def _act(self, request: Any, ids: list[str]) -> Any:
         """Replay or cancel tasks, and send the user back to the same page."""
-        action, count = request.POST.get("action"), 0
+        action = request.POST.get("action")
         if action not in _DONE or not request.user.has_perm(f"palm.{action}_task"):
             raise PermissionDenied
-        for id in ids:
-            try:
-                backend, _ = _find(id)
-                with _savepoint(backend):
-                    if action == "replay":
-                        backend._table().replay(id)
-                    elif not backend._table().cancel(id):
-                        raise BadRequest(f"task {id!r} has already finished")
-            except PalmError as error:
-                self.message_user(request, str(error), messages.WARNING)
-            else:
-                self.log_change(request, Task(id=id), f"{_DONE[action]}.")
-                count += 1
+        ids_of: dict[Backend, list[str]] = {}
+        for id in dict.fromkeys(ids):
+            with self._showing_errors(request):
+                ids_of.setdefault(_find(id)[0], []).append(id)
+        done: list[str] = []
+        for backend, found in ids_of.items():
+            done += (self._replay if action == "replay" else self._cancel)(request, backend, found)
+        for id in done:
+            self.log_change(request, Task(id=id), f"{_DONE[action]}.")
+        count = len(done)
         if count or not ids:
             self.message_user(request, f"{_DONE[action]} {count} task{'s' * (count != 1)}.")
         return HttpResponseRedirect(request.get_full_path())
+
+    def _replay(self, request: Any, backend: Backend, ids: list[str]) -> list[str]:
+        """Replay tasks together, so that their order does not matter, and return those that will run."""
+        resume, safe = (request.POST.get(name) != "false" for name in ("resume", "safe"))
+        with self._showing_errors(request), _savepoint(backend):
+            table = backend._table()
+            outcome = table.replay_ids(ids, resume=resume, safe=safe)
+            notices = [*refusal_notices(outcome, ids), *parent_notices(table, outcome, ids)]
+            for notice in *notices, *outcome.not_failed.values():
+                self.message_user(request, str(notice), messages.WARNING)
+            left = {*outcome.refused, *outcome.with_failed_parent, *outcome.not_failed}
+            return [id for id in ids if id not in left]
+        return []
+
+    def _cancel(self, request: Any, backend: Backend, ids: list[str]) -> list[str]:
+        cancelled = []
+        for id in ids:
+            with self._showing_errors(request), _savepoint(backend):
+                if not backend._table().cancel(id):
+                    raise BadRequest(f"task {id!r} has already finished")
+                cancelled.append(id)
+        return cancelled
+
+    @contextmanager
+    def _showing_errors(self, request: Any) -> Iterator[None]:
+        try:
+            yield
+        except PalmError as error:
+            self.message_user(request, str(error), messages.WARNING)
 
     def _url(self, view: str, *arguments: str) -> str:
         return str(reverse(f"admin:palm_task_{view}", args=arguments, current_app=self.admin_site.name))

@@ -14,6 +14,8 @@ Json = dict[str, Any]
 
 _DESCRIPTION = "A query parameter that its route does not list gets status 400, except at /healthz and /readyz."
 
+_RESUME = "Whether to resume at the failed stage, or else start from the first"
+
 _STRING = {"type": "string"}
 _BYTES = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 _TEXT = {"text/plain": {"schema": _STRING}}
@@ -60,7 +62,7 @@ _SCHEMAS = {
         "properties": {
             "id": _STRING,
             "url": _STRING | {"description": "The path of the task's status"},
-            "warning": _STRING | {"description": "Why the task may never run, or how an existing task differs"},
+            "warning": _STRING | {"description": "How an existing task differs, or what a replay has left failed"},
         },
     },
     "Task": {
@@ -71,6 +73,7 @@ _SCHEMAS = {
             "id": _STRING,
             "state": _STRING | {"enum": list(PUBLIC_STATES)},
             "route": _STRING,
+            "stage": {"type": ["string", "null"], "description": "The stage at which it waits, runs or has failed"},
             "name": _STRING | {"description": "The dotted name of a Django task, or empty"},
             **{name: {"type": "integer"} for name in ("priority", "attempts")},
             **{f"{name}_at": _TIME for name in ("enqueued", "due", "started", "finished", "expires")},
@@ -203,13 +206,14 @@ def _task_paths() -> Json:
     filters = [
         _parameter("query", "state", "waiting, running, done or failed", _STRING),
         _parameter("query", "server", "The first server of the route", _STRING),
-        _parameter("query", "function", "A server.function on the route", _STRING),
+        _parameter("query", "function", "The server.function at which a task waits, runs or has failed", _STRING),
     ]
     listing = [
         *filters,
         _parameter("query", "id", "A task's id, instead of the filters", _STRING),
         _parameter("query", "limit", "The maximum number of tasks", {"type": "integer", "default": 100}),
     ]
+    replay = [*task, _switch("resume", _RESUME), _switch("safe", "Whether to refuse a replay that is unsafe")]
     tasks = {"application/json": {"schema": {"type": "array", "items": _TASK}}}
     result = _operation("get_task_result", "Read a task's result, or get its error", _BYTES, waiting)
     result["responses"]["202"] = {"description": "The task has not finished", "content": _ACCEPTED}
@@ -219,7 +223,9 @@ def _task_paths() -> Json:
         "/tasks": {"get": _operation("list_tasks", "List tasks, newest first", tasks, listing)},
         "/tasks/pause": {"post": _operation("pause_tasks", "Stop starting tasks", _OBJECT, target)},
         "/tasks/resume": {"post": _operation("resume_tasks", "Start paused tasks again", _OBJECT, target)},
-        "/tasks/cancel": {"post": _operation("cancel_tasks", "Cancel the tasks that match", _OBJECT, filters)},
+        "/tasks/cancel": {
+            "post": _operation("cancel_tasks", "Cancel the tasks that match, except compensations", _OBJECT, filters)
+        },
         "/tasks/{id}": {
             "get": _operation("get_task", "Read a task's status", status, waiting),
             "delete": _operation("delete_task", "Cancel and delete a task", None, task, status="204"),
@@ -227,7 +233,9 @@ def _task_paths() -> Json:
         "/tasks/{id}/result": {"get": result},
         "/tasks/{id}/cancel": {"post": _operation("cancel_task", "Cancel a task", status, task)},
         "/tasks/{id}/replay": {
-            "post": _operation("replay_task", "Run a failed task again", _ACCEPTED, task, status="202")
+            "post": _operation(
+                "replay_task", "Resume a failed task, unless that is unsafe", _ACCEPTED, replay, status="202"
+            )
         },
         "/schedules": {"get": _operation("list_schedules", "List the cron schedules", _OBJECTS)},
         "/schedules/{name}": {
@@ -239,7 +247,7 @@ def _task_paths() -> Json:
 
 def _operator_paths() -> Json:
     letter = [_parameter("path", "id", "The id that `palm dlq` shows", {"type": "integer"})]
-    replay = [*letter, _switch("resume", "Whether to resume at the failed stage, or else start from the first")]
+    replay = [*letter, _switch("resume", _RESUME)]
     instance = [_parameter("path", "id", "The id that GET /instances shows", _STRING)]
     job = [
         _parameter("path", "client", "The part of the job's id before the slash", _STRING),

@@ -53,12 +53,12 @@ const ACTIONS = {
   },
   async replayTask(id) {
     const replay = confirmed => requestJson(`task/replay?id=${encodeURIComponent(id)}&confirmed=${confirmed}`, "POST");
-    const {risks} = await replay(false);
+    let {risks, warning} = await replay(false);
     if (risks.length) {
       if (!isConfirmed(`${risks.join("; ")}\n\nReplay task ${id} anyway?`)) return notify(risks.join("; "), true);
-      await replay(true);
+      ({warning} = await replay(true));
     }
-    notify(`Task ${id} will run again.`);
+    notify(`Task ${id} will run again${warning ? `, but ${warning}` : ""}.`, Boolean(warning));
     followTasks();
   },
   async cancelTask(id) {

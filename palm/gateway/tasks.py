@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from palm.core.route import Stage, parse_route
+from palm.core.route import Stage, parse_route, parse_stage
 from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
@@ -32,7 +32,9 @@ from palm.messaging.replay_refused import ReplayRefused
 from palm.tasks import explanations, workers
 from palm.tasks.insertion import TaskIdInUse
 from palm.tasks.records import TaskInfo
+from palm.tasks.replay_notices import parent_notices, refusal_notices
 from palm.tasks.requests import check_id
+from palm.tasks.resuming import ReplayOutcome
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
@@ -196,31 +198,35 @@ class TaskRoutes:
             raise RequestRejected(HTTPStatus.CONFLICT, f"task {info.id!r} has already finished")
         return web.json_response(as_dict(await task.info()))
 
+    @query_parameters("resume", "safe")
     async def _replay(self, request: web.Request) -> web.Response:
-        info = await self._find(request)
-        await self._queue_again(info.id)
-        return _accepted(request, {"id": info.id})
+        resume, safe = request_params.switch(request, "resume"), request_params.switch(request, "safe")
+        id = (await self._find(request)).id
+        table = self._table_for(request)
+        outcome = await self._queue_again(table, id, resume=resume, safe=safe)
+        notices = [*parent_notices(table, outcome, [id]), *refusal_notices(outcome, [id])]
+        return _accepted(request, {"id": id} | _warning(notices))
 
     @query_parameters("id", "confirmed")
     async def _replay_for_button(self, request: web.Request) -> web.Response:
-        """Resume a task for the dashboard. If that has risks which the operator has not confirmed, only list them."""
-        id = check_id(request.query.get("id", ""))
-        is_confirmed = request.query.get("confirmed") == "true"
-        info = await self._client.task(id).info()
-        is_once = info.error and info.stage and await self._is_at_most_once(parse_route(info.stage)[0])
-        if is_once and not is_confirmed:
-            return web.json_response(
-                {"risks": ["it is at_most_once, so first check that its failed run had no effect"]}
-            )
-        try:
-            await self._queue_again(id)
-        except RequestRejected as error:
-            if not isinstance(refusal := error.__cause__, ReplayRefused):
-                raise
-            if not is_confirmed:
-                return web.json_response({"risks": [refusal.reason]})
-            await self._queue_again(id, resume=refusal.resume, safe=refusal.safe)
-        return web.json_response({"risks": []})
+        """Replay a task for the dashboard. If that has risks which the operator has not confirmed, only list them."""
+        id, table = check_id(request.query.get("id", "")), self._table_for(request)
+        refusal = await self._client.use_tasks(lambda _: table.refusal_to_replay(id))
+        if request.query.get("confirmed") != "true" and (risks := await self._risks_of_replay(id, refusal)):
+            return web.json_response({"risks": risks})
+        resume, safe = (refusal.resume, refusal.safe) if refusal else (True, True)
+        outcome = await self._queue_again(table, id, resume=resume, safe=safe)
+        if notices := parent_notices(table, outcome, [id]):
+            raise RequestRejected(HTTPStatus.CONFLICT, notices[0])
+        return web.json_response({"risks": []} | _warning(refusal_notices(outcome, [id])))
+
+    async def _risks_of_replay(self, id: str, refusal: ReplayRefused | None) -> list[str]:
+        """Return the refusal, and a caution for any at-most-once stage, because a click is easier than a command."""
+        info, risks = await self._client.task(id).info(), [str(refusal)] if refusal else []
+        if not (info.error and info.stage) or (refusal and "at_most_once" in refusal.reason):
+            return risks
+        is_once = getattr(info.error, "_is_at_most_once", False) or await self._is_at_most_once(parse_stage(info.stage))
+        return ["it is at_most_once, so first check that its failed run had no effect"] * is_once + risks
 
     async def _is_at_most_once(self, stage: Stage) -> bool:
         """Ask the registry, because the journal has that option only in errors of the function's own workers."""
@@ -229,12 +235,18 @@ class TaskRoutes:
             return any(stage.function in one.once for one in instances if one.server == stage.server)
         return False
 
-    async def _queue_again(self, id: str, *, resume: bool = True, safe: bool = True) -> None:
-        routes = await self._client.use_tasks(lambda table: table.routes_of_replay(id))
+    def _table_for(self, request: web.Request) -> TaskTable:
+        """Return a table whose suggested commands find the gateway's journal, if the token may know where that is."""
+        table, options = self._client.task_table, self._client.dead_letters.command_options
+        names_journal = "journal" in options and Scope.OPERATE in granted_scopes(request)
+        return TaskTable(table.journal, table.namespace, names_journal=names_journal)
+
+    async def _queue_again(self, table: TaskTable, id: str, *, resume: bool, safe: bool) -> ReplayOutcome:
+        routes = await self._client.use_tasks(lambda _: table.routes_of_replay(id))
         for route in sorted(routes):
             await self._access.require(route)
         try:
-            await self._client.use_tasks(lambda table: table.replay(id, routes, resume=resume, safe=safe))
+            return await self._client.use_tasks(lambda _: table.replay(id, routes, resume=resume, safe=safe))
         except BadRequest as error:
             raise RequestRejected(HTTPStatus.CONFLICT, str(error)) from error
 
@@ -253,9 +265,7 @@ class TaskRoutes:
         require_route(granted_scopes(request), route)
         options = _task_options(request)
         options["headers"] = self._client.forwarded.select_http(request.headers)
-        if (overlap := request.query.get("overlap", "true").lower()) not in ("true", "false"):
-            raise BadRequest(f"overlap is {overlap!r:.80}; it must be true or false")
-        options["overlap"] = overlap == "true"
+        options["overlap"] = request_params.switch(request, "overlap")
         options["timezone"] = request.query.get("timezone", "UTC")
         name = request.match_info["name"]
         await self._require_schedule(request, name)  # which this one replaces
@@ -349,6 +359,10 @@ def _accepted(request: web.Request, task: dict[str, Any], warning: str = "") -> 
     if warning:
         body, headers = {"warning": warning} | body, headers | {"Palm-Warning": warning}
     return web.json_response(body, status=202, headers=headers)
+
+
+def _warning(notices: list[str]) -> dict[str, str]:
+    return {"warning": "\n".join(notices)} if notices else {}
 
 
 def _url(request: web.Request, id: str) -> str:

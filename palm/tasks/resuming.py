@@ -82,6 +82,11 @@ class Replay:
         """Find the dependents and the compensations. This only reads, so that it holds up no worker."""
         self._add(tx, self._chosen)
 
+    def refusal_of(self, tx: TaskTransaction, number: int) -> ReplayRefused | None:
+        """Return the refusal that a planned task would get now, without changing anything."""
+        sql = f"SELECT {FAILED_TASK_COLUMNS} FROM palm_tasks WHERE error IS NOT NULL AND number = ?"
+        return next((self._refusal(FailedTask._make(row)) for row in tx.execute(sql, [number])), None)
+
     def queue_batch(self, tx: TaskTransaction, size: int) -> list[int]:
         """Replay the oldest of the remaining tasks, and return those to settle."""
         batch = [heappop(self._pending) for _ in range(min(size, len(self._pending)))]

@@ -19,6 +19,7 @@ from palm.errors import (
     JobCancelled,
     NoSuchTask,
 )
+from palm.messaging.replay_refused import ReplayRefused
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Statement, Transaction, confirmed_reads
 from palm.tasks import blocking, conditions
@@ -214,6 +215,14 @@ class TaskTable:
         if error := outcome.refused.get(id) or outcome.not_failed.get(id):
             raise error
         return outcome
+
+    def refusal_to_replay(self, id: str) -> ReplayRefused | None:
+        """Return the refusal that `replay` would raise, without replaying the task."""
+        with self.reading() as tx:
+            [number] = self.find(tx.raw, id, "number")
+            replay = Replay([number], is_by_id=True, routes=(), resume=True, safe=True, command=self.command)
+            replay.plan(tx)
+            return replay.refusal_of(tx, number)
 
     def replay_ids(
         self, ids: Collection[str], routes: Collection[Route] | None = None, *, resume: bool = True, safe: bool = True

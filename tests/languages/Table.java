@@ -211,9 +211,14 @@ public class Table implements Lifecycle {
             case "results" -> client.task(name).results(String.class, timeout);
             case "progress" -> client.task(name).progress(String.class);
             case "limit" -> client.task(name).limit();
+            case "stage" -> client.task(name).info().stage();
             case "cancel" -> client.task(name).cancel();
             case "replay" -> {
-                client.task(name).replay();
+                if (options.isEmpty()) {
+                    client.task(name).replay();
+                } else {
+                    client.task(name).replay(new ReplayOptions().resume(options.path("resume").asBoolean(true)).safe(options.path("safe").asBoolean(true)));
+                }
                 yield null;
             }
             default -> {

@@ -81,8 +81,11 @@ async function perform(client, action, name, { payload = "", timeout = 60, delay
     const times = { delayMs: delay && delay * 1000, at: at && new Date(at * 1000), expiresMs: expires && expires * 1000, keepMs: keep && keep * 1000 };
     return (await client.enqueue(name, payload, { ...options, ...times, trace: trace && Buffer.from(trace, "hex") })).id;
   }
-  if (action === "progress" || action === "limit") {
+  if (action === "progress" || action === "limit" || action === "stage") {
     return (await client.task(name).info())[action];
+  }
+  if (action === "replay") {
+    return client.task(name).replay(options);
   }
   if (action === "info") {
     const { route, priority, key, attempts, dueAt, finishedAt, expiresAt, error } = await client.task(name).info();

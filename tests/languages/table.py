@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from functools import cached_property
 
 import palm
@@ -133,6 +133,10 @@ class Back(palm.RegisteredServer):
     def events(self) -> dict[str, asyncio.Event]:
         return defaultdict(asyncio.Event)
 
+    @cached_property
+    def runs(self) -> Counter[str]:
+        return Counter()
+
     async def notifies(self, event: str) -> str:
         self.events[event].set()
         return event
@@ -175,6 +179,15 @@ class Back(palm.RegisteredServer):
 
     def echo(self, payload: bytes) -> bytes:
         return payload
+
+    def counts(self, key: str) -> str:
+        self.runs[key] += 1
+        return f"{key} {self.runs[key]}"
+
+    def fails_twice(self, text: str) -> str:
+        if int(self.counts(self.message.id).split()[-1]) <= 2:
+            raise ValueError(text)
+        return text
 
     def nothing(self, payload: bytes) -> None:
         return None

@@ -18,7 +18,7 @@ from uuid import uuid4
 
 import pytest
 
-from palm import Client, HandlerFailed, PalmError
+from palm import BadRequest, Client, HandlerFailed, PalmError
 from palm.process.in_simulator import simulated
 from palm.testing import simulate
 from tests.gateway.conftest import gateway
@@ -115,7 +115,7 @@ def in_python(client: Client, action: str, name: str, payload: str = "", timeout
             options |= {"trace": bytes.fromhex(options["trace"])} if "trace" in options else {}
             return client.enqueue(name.split(","), payload, **options).id
         task = client.task(name)
-        if action in ("progress", "limit"):
+        if action in ("progress", "limit", "stage"):
             return getattr(task.info(), action)
         if action == "info":
             info = task.info()
@@ -124,10 +124,11 @@ def in_python(client: Client, action: str, name: str, payload: str = "", timeout
             return [info.route, info.priority, info.key, info.attempts, info.due_at, kept_s, error]
         if action.startswith("result"):
             return getattr(task, action)(timeout, returns=str)
-        return task.state if action == "state" else getattr(task, action)()
+        return task.state if action == "state" else getattr(task, action)(**options)
     except PalmError as error:
         details = (getattr(error, name, None) for name in ("cause", "retry_after"))
-        return Error(type(error).__name__, error.definite, *details, str(error))
+        name = "BadRequest" if isinstance(error, BadRequest) else type(error).__name__  # others lack its subclasses
+        return Error(name, error.definite, *details, str(error))
 
 
 def command_of(request: pytest.FixtureRequest, language: str) -> list[str]:
@@ -295,6 +296,29 @@ def test_failed_task_has_the_error_of_a_call(perform: Perform, server: str) -> N
 @CLIENTS_AND_SERVERS
 def test_retry_starts_with_the_last_progress_of_a_tight_loop(perform: Perform, server: str) -> None:
     check_checkpoint(perform, server, 10_000)
+
+
+def test_every_client_resumes_a_task_unless_that_is_unsafe(perform: Perform, deployment: Deployment) -> None:
+    """The first stage counts its runs, and the second fails twice with that count."""
+    id = uuid4().hex
+    steps = [
+        ("enqueue", "back.counts,back.fails_twice", {"id": id, "payload": f"k{id}"}, id),
+        ("result", id, {}, failed(False, text=f"k{id} 1")),
+        ("stage", id, {}, "back.fails_twice"),
+        ("replay", id, {"resume": False}, None),
+        ("result", id, {}, failed(False, text=f"k{id} 2")),
+        ("state", f"{id}/refund", {}, "waiting"),
+        ("replay", id, {}, Error("BadRequest", True, text="`palm tasks replay --no-safe ")),
+        ("replay", id, {"safe": False}, None),
+        ("result", id, {}, f"k{id} 2"),
+        ("stage", id, {}, None),
+    ]
+    for action, name, given, expected in steps:
+        if name.endswith("/refund"):  # only Python and HTTP have `when`
+            urlopen(
+                f"{deployment.urls[1]}/enqueue/back.echo?id={name}&after={id}&when=failed&delay=3600", b"", timeout=60
+            ).close()
+        check(perform(action, name, **given), expected, (action, name, given))
 
 
 def test_every_client_uses_tasks_alike(perform: Perform) -> None:

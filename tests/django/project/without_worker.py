@@ -422,6 +422,28 @@ def test_admin_explains_what_it_cannot_do_and_hides_other_servers(admin_client):
     assert "only a failed task can be replayed" in page.text and other not in page.text
 
 
+def test_admin_replays_only_what_is_safe_unless_a_switch_is_off(admin_client):
+    def replay(*ids, **switches):
+        page = admin_client.post("/admin/palm/task/", {"action": "replay", "task": ids, **switches}, follow=True)
+        return html.unescape(page.text)
+
+    def add(id, route="django.run", **options):
+        table().add(request_for(route, **options), [NewTask(id, "-", b"{}")])
+
+    for id in "plain", "refunded":
+        add(id)
+        add(f"after {id}", after=id)
+        table().cancel(id)
+    add("refund", after="refunded", when="failed")
+    page = replay("after plain", "after refunded", "plain", "refunded")
+    assert "Replayed 2 tasks" in page and "`palm tasks replay --no-safe refunded`" in page
+    assert "cannot run until its parent 'refunded' is replayed" in page
+    assert [table().info(id).state for id in ("after plain", "refunded")] == ["waiting", "failed"]
+    assert "--no-safe" in replay("refunded", safe=["false", "true"])  # as a browser sends a checkbox that is on
+    assert "Replayed 1 task." in replay("refunded", safe="false")
+    assert LogEntry.objects.count() == 3
+
+
 def test_model_of_the_admin_needs_no_table_or_migration(capsys):
     call_command("dumpdata", "palm", "--all")
     call_command("makemigrations", "--check", verbosity=0)

@@ -47,9 +47,7 @@ public final class PalmTask {
         options.parameters.forEach((name, value) -> path.append('&').append(name).append('=').append(escape(value)));
         options.after.forEach(parent -> path.append("&after=").append(escape(parent)));
         JsonNode accepted = gateways.send("POST", () -> path.toString(), options.headers, payload, TIMEOUT, true).json();
-        if (accepted.has("warning")) {
-            System.getLogger(PalmTask.class.getName()).log(System.Logger.Level.WARNING, accepted.get("warning").asText());
-        }
+        logWarning(accepted);
         return new PalmTask(gateways, accepted.path("id").asText(task.id)); // with `unique`, it may be another
     }
 
@@ -127,9 +125,17 @@ public final class PalmTask {
         return true;
     }
 
-    /** Runs a failed or cancelled task again, with the same id and payload. Throws {@link PalmException.BadRequest} for any other. */
+    /**
+     * Resumes a failed or cancelled task at its failed stage. Throws {@link PalmException.BadRequest} for any other task, and
+     * for one whose replay could repeat an effect. The message then has the reason, and the command that forces the replay.
+     */
     public void replay() {
-        request("POST", "/replay", false).check();
+        replay(new ReplayOptions());
+    }
+
+    /** Like {@link #replay()}, with the switches that force a replay. */
+    public void replay(ReplayOptions options) {
+        logWarning(request("POST", "/replay" + options.query(), false).json());
     }
 
     @Override
@@ -179,6 +185,12 @@ public final class PalmTask {
             offset += size.asInt() + 1;
         }
         return results;
+    }
+
+    private static void logWarning(JsonNode accepted) {
+        if (accepted.has("warning")) {
+            System.getLogger(PalmTask.class.getName()).log(System.Logger.Level.WARNING, accepted.get("warning").asText());
+        }
     }
 
     private JsonNode read() {
