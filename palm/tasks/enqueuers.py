@@ -18,10 +18,13 @@ from zlib import crc32
 from palm.ports.journal import Dialect, Statement
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.tasks.transaction import listed_ids
-from palm.wire.metadata import decode_metadata, metadata_of
+from palm.wire.metadata import decode_metadata, encode_metadata, metadata_of
 
 MAX_SIGNERS = 100
 """How many tasks of a batch call a signature names. It must fit into a message's metadata."""
+
+_NO_SIGNERS = encode_metadata(origin="-")
+"""The signature of a client, which tells its tasks from those of releases that recorded no enqueuer."""
 
 
 class Enqueuers(NamedTuple):
@@ -38,9 +41,9 @@ class Enqueuers(NamedTuple):
     routes: dict[str, str] | None = None
 
     @property
-    def signature(self) -> str:
-        """The `origin` to store. It is never empty, as it is in the tasks of releases that recorded no enqueuer."""
-        return " ".join(self.signers[:MAX_SIGNERS]) or "-"
+    def signature(self) -> bytes:
+        """The encoded `origin`, to be appended to a new task's metadata."""
+        return encode_metadata(origin=" ".join(self.signers[:MAX_SIGNERS])) if self.signers else _NO_SIGNERS
 
     def is_repeat(self, id: str, route: str, stored_metadata: bytes, is_newer: bool) -> bool:
         """Whether enqueueing `id` with `route` repeats the call of an earlier run, which has stored this metadata.

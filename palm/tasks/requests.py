@@ -54,6 +54,10 @@ MAX_LIMIT = 10_000
 """The highest `limit`. Each task that ends makes the journal count the running tasks of its key."""
 
 _DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_PAST_KEEP}"
+_DELETE_ALL_EXPIRED = (
+    "DELETE FROM palm_tasks WHERE number IN (SELECT (SELECT number FROM palm_tasks WHERE namespace = ? "
+    f"AND id = listed.value AND {IS_PAST_KEEP}) FROM json_each(?) AS listed)"
+)
 
 
 class HasId(Protocol):
@@ -153,7 +157,7 @@ class EnqueueOptions(NamedTuple):
         is_delayed, has_given_ids = due_at > now, any(task.id for task in tasks)
         metadata = self.metadata
         if has_given_ids and self.enqueuers is not None:
-            metadata += encode_metadata(origin=self.enqueuers.signature)
+            metadata += self.enqueuers.signature
         columns: dict[str, object] = {
             "namespace": namespace,
             "server": queue.server,
@@ -187,7 +191,7 @@ class EnqueueOptions(NamedTuple):
         headers = headers_without_tracing(self.metadata) if can_absorb else []
         for index, (id, form, payload, _) in enumerate(tasks):
             if id:
-                reused.append((namespace, id, now))
+                reused.append(id)
             ids.append(id or f"{prefix}{index:04x}")
             values += ids[-1], form, payload
             if has_names:
@@ -202,7 +206,7 @@ class EnqueueOptions(NamedTuple):
         own += ("needs_check",) * flags_first
         insert = _insert_sql(dialect, tuple(columns), own, len(tasks), len(reused) > 1), [values]
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
-        return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
+        return ids, [*probe, _delete_expired(dialect, namespace, reused, now), insert] if reused else [*probe, insert]
 
     def notice(self, now: float) -> str:
         """Return the notice for tasks that are added at this time, with `#` in the place of the first row number."""
@@ -210,6 +214,13 @@ class EnqueueOptions(NamedTuple):
             return f"{CHECK} #"
         due_at = self.at or now + self.delay_s
         return f"{DUE} {due_at}" if due_at > now else f"{READY} # {lane_tag(self.queue.key)}"
+
+
+def _delete_expired(dialect: Dialect, namespace: str, ids: list[str], now: float) -> Statement:
+    """Return the statement that frees those of the ids whose tasks are past their `keep`."""
+    if dialect == "sqlite" and len(ids) > 1:
+        return _DELETE_ALL_EXPIRED, [(namespace, now, json.dumps(ids, ensure_ascii=False))]
+    return _DELETE_EXPIRED, [(namespace, id, now) for id in sorted(ids)]  # in one order, to avoid a deadlock
 
 
 def _may_be_json(payload: bytes) -> bool:

@@ -163,7 +163,7 @@ def test_task_repeats_its_own_enqueue_after_a_deploy(sim: Simulation, monkeypatc
     monkeypatch.setitem(globals(), "KEEP_S", 60)
     with monkeypatch.context() as patch:
         if not is_signed:
-            patch.setattr(Enqueuers, "signature", "")
+            patch.setattr(Enqueuers, "signature", b"")
         order = sim.client().enqueue("orders.place", ["payment-1"])
         sim.run(1)
     WORLD.update(route="orders.refund", order="ends")
