@@ -124,8 +124,31 @@ VALUE_OUTSIDE_AN_ENUM = f"""{FILE_JOB}
     source = palm.Files(sim.folder / "in.csv", types={{"colour": Colour}})
     print("failed rows:", client.run("job", source, "rows.same").ledger.failed)
 """
+ENQUEUE = """
+import contextlib, os, palm
+
+os.environ["XDG_STATE_HOME"] = os.getcwd()
+os.environ.pop("PALM_JOURNAL", None)
+with contextlib.closing(palm.Client(journal={!r})) as client:
+    {}
+print("stored")
+"""
+REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", id=7)'
+TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
 
 BREAKS = {
+    "no journal": Break(
+        "Give the sender the journal of the workers",
+        programs=(Program(ENQUEUE.format(None, 'client.enqueue("shop.ship")'), before="stored", now="no journal"),),
+    ),
+    "ids of other routes": Break(
+        "Give each route its own ids",
+        programs=(Program(ENQUEUE.format("tasks.db", REUSED_ID), before="stored", now="another route"),),
+    ),
+    "unnamed schedules": Break(
+        "Give names to schedules that one client stores with the same route and payload",
+        programs=(Program(ENQUEUE.format("tasks.db", TWO_TIMES), before="stored", now="give each a name"),),
+    ),
     "older names": Break(
         "Replace the older names of `palm.testing`",
         removed=(
