@@ -45,7 +45,7 @@ def plan_replays(
             words = f"dlq replay {stored.id} --no-resume"
             refusals[stored.id] = ReplayRefused(
                 subject=f"dead letter {stored.id}",
-                reason="it would repeat earlier stages, because the input of its failed stage is missing",
+                reason="it may repeat a stage that has succeeded, because the input of its failed stage is missing",
                 command=palm_command(words, store.namespace, **store.command_options, **options),
                 resume=False,
                 safe=True,

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from typing import Any, Awaitable, Callable
 
 from palm.messaging.steps import Steps, Wake
 from palm.tasks.operations import TaskOperations
 from palm.tasks.records import TaskInfo
+from palm.tasks.replay_notices import refusal_notices
 from palm.tasks.states import TaskState
 from palm.tasks.table import TaskTable
 
@@ -121,8 +123,9 @@ class Task(_Handle):
     def replay(self, *, resume: bool = True, safe: bool = True) -> None:
         """Run a failed or cancelled task again from its failed stage, with the same id and with its retry count reset.
 
-        The tasks that have failed because of it are replayed too. It waits for an earlier run that has not returned.
-        If a task in its `after` is still failed, it runs only once that one is replayed.
+        The tasks that have failed because of it are replayed too, and those that are unsafe are logged instead. It
+        waits for an earlier run that has not returned. If a task in its `after` is still failed, it runs only once that
+        one is replayed.
 
         Args:
             resume: If False, start from the first stage, unless an `at_most_once` stage has finished.
@@ -132,7 +135,7 @@ class Task(_Handle):
             palm.errors.BadRequest: The task has not failed, its replay is unsafe, or the input of its failed stage is
                 missing. The message gives the reason, and the command that forces the replay.
         """
-        self._run(partial(TaskTable.replay, resume=resume, safe=safe))
+        self._run(partial(_replay, resume=resume, safe=safe))
 
     def delete(self) -> None:
         """Remove the task from the journal, so that its id can be used again. An unfinished task is cancelled."""
@@ -178,8 +181,13 @@ class AsyncTask(_Handle):
 
     async def replay(self, *, resume: bool = True, safe: bool = True) -> None:
         """Run a failed or cancelled task again. See `Task.replay`."""
-        await self._run(partial(TaskTable.replay, resume=resume, safe=safe))
+        await self._run(partial(_replay, resume=resume, safe=safe))
 
     async def delete(self) -> None:
         """Remove the task from the journal. See `Task.delete`."""
         await self._run(TaskTable.delete)
+
+
+def _replay(table: TaskTable, id: str, *, resume: bool, safe: bool) -> None:
+    for notice in refusal_notices(table.replay(id, resume=resume, safe=safe), [id]):
+        logging.getLogger("palm.tasks").warning("%s", notice)
