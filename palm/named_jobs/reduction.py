@@ -102,6 +102,9 @@ class ReductionSender:
         next_inputs = self._input_queue.next_inputs
         inputs = next_inputs()
         if inputs is None:
+            if self._history.failed_messages:  # no other message is left, so their retries need not wait any longer
+                history = self._next_history([], {}, has_ended=True)
+                self._outcome_queue.record(Progress(write=lambda tx: self._records.put(tx, history)))
             return
         # A message ends on its own only if it fails. The others end with the pass.
         failures: dict[int, Ending] = {}
@@ -124,8 +127,10 @@ class ReductionSender:
         outcomes = _NewOutcomes(segment, committed_keys)
         is_exceeded = not self._limit.allows(self._count_failures(outcomes, failures))
         cannot_keep = outcomes.errors and not self._can_keep_results(outcomes, failures)
-        if cannot_keep and (self._history.kept or not is_exceeded):
-            self._fail_pass(outcomes, TotalsWithheld() if is_exceeded else outcomes.errors[0])
+        if cannot_keep and self._history.kept:
+            self._fail_pass(outcomes, TotalsWithheld() if is_exceeded else _totals_missing(outcomes))
+        elif cannot_keep and not is_exceeded:  # no limit accepts a reduction that has no total at all
+            self._fail_pass(outcomes, outcomes.errors[0])
         elif retried and self._would_repeat_key(outcomes.keys, outcomes.results):
             self._refuse_retry(failures, "the totals of the other messages are published, and a key could get a second")
         elif is_exceeded:
@@ -205,8 +210,7 @@ class ReductionSender:
         self._outcome_queue.record(Progress(list(endings), list(endings.values()), results, outcomes.form, write))
         self._outcome_queue.flush()
         if not has_ended:
-            error = outcomes.errors[0]
-            self._threads.late_error = TotalsMissing(format_exception_line(type(error).__name__, str(error)))
+            self._threads.late_error = _totals_missing(outcomes)
             return
         with self._threads.changed:
             self._open_messages.chunks.clear()
@@ -257,7 +261,7 @@ class ReductionSender:
 
     def _would_repeat_key(self, keys: Sequence[ResultKey | None], results: Sequence[bytes]) -> bool:
         """Whether the job may already have a total to which this pass's messages belong."""
-        if not self._job.ledger.delivered:
+        if not (self._job.ledger.delivered or self._history.earlier_keys):
             return False
         earlier_keys = self._history.earlier_keys
         if earlier_keys is not None and self._reports_all_keys():
@@ -292,6 +296,11 @@ class ReductionSender:
         self._outcome_queue.record(
             Progress(sequences, endings, write=lambda tx: save_failed_results(tx, self._job.id, []))
         )
+
+
+def _totals_missing(outcomes: _NewOutcomes) -> TotalsMissing:
+    error = outcomes.errors[0]
+    return TotalsMissing(format_exception_line(type(error).__name__, str(error)))
 
 
 def _with_ids(outcomes: list[Outcome], prefix: str) -> list[tuple[str, Outcome]]:

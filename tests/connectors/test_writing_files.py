@@ -217,7 +217,9 @@ def test_chunks_keep_a_function_below_the_limit_of_results(sim: Simulation, tmp_
     simulated = sim.client()
     sim.serve(Flaky, name="flaky")
     (tmp_path / "in.csv").write_text("n;x\n" + "".join(f"{number};\n" for number in range(250)) + "bad\n")
-    run = simulated.run("job", Files(tmp_path / "in.csv", chunk=100), "flaky.many", into=Files(tmp_path / "out.txt"))
+    run = simulated.run(
+        "job", Files(tmp_path / "in.csv", chunk=100), "flaky.many", into=Files(tmp_path / "out.txt"), max_failures=1
+    )
     assert [len(outcome.results) for outcome in run.outcomes()] == [100, 100, 50, 0]
     assert sorted(map(int, (tmp_path / "out.txt").read_text().split())) == list(range(250))
 

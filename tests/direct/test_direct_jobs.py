@@ -20,7 +20,7 @@ import palm
 from palm import ConnectorError, Files, Forbidden, JobChanged, Table
 from palm.connectors.files.storage.locations import Location
 from palm.direct.worker.allowed import AllowedFiles
-from palm.errors import BadRequest, HandlerFailed, NoSuchFunction
+from palm.errors import BadRequest, NoSuchFunction
 from palm.server.other_languages import server_class
 from palm.testing import Simulation
 from palm.wire.secure_record import MemberRecord
@@ -367,8 +367,7 @@ def test_map_reduce_keeps_other_keys_and_refuses_a_retry(sim, job):
     sim.serve(Totals, name="totals", instances=2, allow_files=[sim.folder])
     write_orders(sim.folder / "in.csv", 4, customer=["a", "broken", "a", "c0"].__getitem__)
     for _ in range(2):
-        with pytest.raises(HandlerFailed, match="no total"):
-            job("totals.finished")
+        assert "no total" in str(next(job("totals.finished").failures()).error)
     assert rows_in(sim.folder / "out") == [{"customer": "a", "ids": "0,2,"}]
     [failure] = job.client.named_jobs.failures("job")
     assert "broken" in str(failure.error)

@@ -1,7 +1,7 @@
 """The whole-path model of `test_model.py`, for routes with a `ReduceServer` or a `MapReduceServer`.
 
 The first run reduces the orders that succeed in it. After the repair, the second run completes the keys that have
-failed, and reduces the retried orders by themselves, unless that would replace a total in a keyed table.
+failed, and reduces the retried orders by themselves, unless that could give a key a second total.
 """
 
 from __future__ import annotations
@@ -186,21 +186,19 @@ def check_example(seed: int) -> None:
         failed_orders, after = len(retried), first
     has_table = any(sink.endswith("table") for sink in job.sinks)
     may_overlap = first.keys() & second.keys() or "pairs.finished" in job.route and first and second
-    is_refused = bool(has_table and may_overlap)
+    is_refused = bool(may_overlap)
     with Simulation(seed=seed) as sim:
         choose_round_trip(sim, seed)
         example = Totals(sim, job)
         example.run_under_faults()
         rejected = example.refused & set(first) - failed
-        assert isinstance(example.raised, HandlerFailed) == bool(failed), "`run` raises for a failed key"
+        assert isinstance(example.raised, HandlerFailed) == (bool(failed) and failed == set(first)), "no key is left"
         kept = [total for total in first.items() if total[0] not in failed]
         example.check_totals(kept, rejected, "a result fails alone")
         example.check_failures(failed_orders, failed | rejected)
 
         example.raised = None
         example.repair_and_retry()
-        # Limit in docs/named-jobs.md: "After `retry`, a reduction covers only the retried messages, so a sink that
-        # appends gets a second total for their keys."
         totals = [*after.items(), *([] if is_refused else second.items())]
         example.check_totals(totals, set(), "a retry completes the failed keys, and replaces no total")
         example.check_failures(len(retried) * is_refused, set())
@@ -213,7 +211,7 @@ def check_example(seed: int) -> None:
         "a key and a message fail": failed and retried,
         "a retry is refused": is_refused,
         "a retry adds keys to a keyed table": has_table and first and second and not is_refused,
-        "a retry appends a second total": not has_table and may_overlap,
+        "a sink that appends is spared a second total": not has_table and may_overlap,
     }
     for state in filter(states.get, states):
         reach(state)
@@ -226,7 +224,7 @@ def check_example(seed: int) -> None:
     "a key and a message fail",
     "a retry is refused",
     "a retry adds keys to a keyed table",
-    "a retry appends a second total",
+    "a sink that appends is spared a second total",
 )
 @pytest.mark.timeout(0 if ALL else 900)  # all the examples are one test, so that their rare states add up
 def test_sinks_hold_the_totals_of_a_plain_loop(pytestconfig: pytest.Config) -> None:

@@ -90,12 +90,12 @@ def results(client) -> list[bytes]:
     return [result for outcome in client.named_jobs.outcomes("job") for result in outcome.results]
 
 
-def test_run_raises_for_a_failed_key_until_it_is_repaired_and_keeps_each_other_key_once(sim: Simulation) -> None:
+def test_each_run_repeats_an_accepted_failed_key_and_keeps_each_other_key_once(sim: Simulation) -> None:
     client, path = sim.client(), sim.folder / "counts.jsonl"
     BROKEN.add(2)
     for _ in range(2):
-        with pytest.raises(HandlerFailed, match="key b'b'"):
-            client.run("job", ["a b", "b c"], "words.add", into=Files(path), max_failures=None)
+        [failure] = client.run("job", ["a b", "b c"], "words.add", into=Files(path), max_failures=1).failures()
+        assert "key b'b'" in str(failure.error)
         assert path.read_text().split() == ['["a",1]', '["c",1]']
         assert client.named_jobs.info("job").failed_results == len(list(client.named_jobs.failures("job"))) == 1
     BROKEN.clear()
@@ -107,8 +107,7 @@ def test_run_raises_for_a_failed_key_until_it_is_repaired_and_keeps_each_other_k
 def test_key_that_fails_in_one_group_is_kept_in_the_others(sim: Simulation) -> None:
     client = sim.client()
     BROKEN.add(2)
-    with pytest.raises(HandlerFailed):
-        client.run("job", ["a", "a", "a", "b"], "groups.add")
+    client.run("job", ["a", "a", "a", "b"], "groups.add", max_failures=1)
     assert results(client) == [b'["a",1]', b'["b",1]']
     BROKEN.clear()
     client.run("job", ["a", "a", "a", "b"], "groups.add")
@@ -160,24 +159,32 @@ def test_retry_does_not_replace_a_total_under_a_primary_key(sim: Simulation, has
         [{"b", "c"}, {"a b", "b c"}, {"c"}, {"b c"}],
     ],
 )
-def test_retries_count_each_message_once_whichever_words_and_lines_fail_in_each_run(sim: Simulation, runs) -> None:
+@pytest.mark.parametrize("limits", [[0, 0, 0, 0], [None, 0, 0, 0], [0, None, 0, 1], [None] * 4])
+def test_each_word_gets_one_total_whichever_words_and_lines_fail_in_each_run(sim: Simulation, runs, limits) -> None:
+    """The totals are complete, unless the user has accepted failures and a retry had to be refused."""
     client, lines = sim.client(), ["a b", "b c", "a c"]
-    for broken in runs:
-        BROKEN.update(broken)
-        with suppress(HandlerFailed):
-            client.run("job", lines, "words.rows", max_failures=None)
+    for broken, limit in [*zip(runs, limits, strict=False), (set(), 0)]:
         BROKEN.clear()
-        client.named_jobs.retry("job")
-    assert client.run("job", lines, "words.rows", max_failures=None).ledger.delivered == 3
-    words = [row["word"] for row in map(json.loads, results(client)) for _ in range(row["n"])]
-    assert sorted(words) == list("aabbcc")
+        BROKEN.update(broken)
+        with suppress(palm.NoSuchJob):
+            client.named_jobs.retry("job")
+        with suppress(HandlerFailed, BadRequest, palm.TooManyFailures):
+            client.run("job", lines, "words.rows", max_failures=limit)
+    with suppress(BadRequest):  # retries that have waited for the missing keys
+        client.run("job", lines, "words.rows", max_failures=None)
+    run = client.run("job", lines, "words.rows", max_failures=None)
+    rows = list(map(json.loads, results(client)))
+    assert len({row["word"] for row in rows}) == len(rows)
+    if run.ledger.failed:
+        assert set(limits) != {0} and all("cannot be retried" in str(one.error) for one in run.failures())
+    else:
+        assert {row["word"]: row["n"] for row in rows} == {"a": 2, "b": 2, "c": 2}
 
 
 def test_retry_of_a_message_that_a_kept_group_includes_is_refused(sim: Simulation) -> None:
     client, lines = sim.client(), ["a b", "b c"]
     BROKEN.add(2)
-    with pytest.raises(HandlerFailed):
-        client.run("job", lines, "groups.add", max_failures=None)
+    client.run("job", lines, "groups.add", max_failures=None)
     BROKEN.symmetric_difference_update({2, "a b"})
     client.run("job", lines, "groups.add", max_failures=None)
     before = results(client)
