@@ -54,9 +54,12 @@ const ACTIONS = {
   async replayTask(id) {
     const replay = confirmed => requestJson(`task/replay?id=${encodeURIComponent(id)}&confirmed=${confirmed}`, "POST");
     let {risks, warning} = await replay(false);
-    if (risks.length) {
-      if (!isConfirmed(`${risks.join("; ")}\n\nReplay task ${id} anyway?`)) return notify(risks.join("; "), true);
-      ({warning} = await replay(true));
+    while (risks.length) {
+      const shown = risks.join("; ");
+      if (!isConfirmed(`${shown}\n\nReplay task ${id} anyway?`)) return notify(shown, true);
+      // A refund may have run while the question was open, and the answer must not force that risk too.
+      ({risks, warning} = await replay(false));
+      if (risks.join("; ") === shown) ({risks, warning} = await replay(true));
     }
     notify(`Task ${id} will run again${warning ? `, but ${warning}` : ""}.`, Boolean(warning));
     followTasks();

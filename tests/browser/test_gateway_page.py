@@ -347,7 +347,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
     journal = f"sqlite:///{tmp_path}/journal.db"
     with cluster() as made, Client(made.endpoint, journal=journal) as client:
         made.serve("--journal", journal, "--allow-files", str(tmp_path))
-        client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd")
+        client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd", max_failures=None)
         (tmp_path / "in.txt").write_text("a\n")
         client.run("split", Files(tmp_path / "in.txt"), "letters.echo", direct=True)
         client.every("0 3 * * *", "letters.echo", name="clean up", timezone="Europe/Madrid")
@@ -409,7 +409,7 @@ def test_replay_button_resumes_a_pipeline_and_asks_before_it_takes_a_risk(browse
         "once": ["desk.book", "desk.confirm_once"],
         "refunded": ["desk.book", "desk.confirm"],
     }
-    risks = {"split": "all its inputs", "joint": "repeat a stage", "once": "at_most_once", "refunded": repr(MARKUP)}
+    risks = {"split": "all its inputs", "joint": "--no-resume", "once": "at_most_once", "refunded": repr(MARKUP)}
     with cluster() as made, Client(made.endpoint, journal=journal) as client, browser.new_page() as tab:
         made.serve("--journal", journal, script=booking.__file__)
         for id, route in routes.items():
@@ -432,7 +432,8 @@ def test_replay_button_resumes_a_pipeline_and_asks_before_it_takes_a_risk(browse
             click(id, confirms=True)
             expect(tab.locator("#notice")).to_contain_text(f"Task {id} will run again", timeout=20_000)
         assert calls("once") == calls("refunded") == ["confirm7"]
-        assert calls("split") == calls("joint") == ["confirm7", "confirm8"]
+        assert calls("split") == ["confirm7", "confirm8"]
+        assert calls("joint") == ["book", "confirm7", "confirm8"]
         assert client.task("cancelled").state == "failed" and tab.evaluate("window.pwned") is None
 
 

@@ -14,16 +14,17 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, expect
+from playwright.sync_api import Browser, Dialog, Locator, Page, expect
 
 from palm import Client
-from palm.errors import JobCancelled
+from palm.errors import DependencyFailed, JobCancelled
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from tests.browser.conftest import Open
 from tests.gateway.conftest import gateway
 from tests.support.cluster import Cluster, cluster, palm
 from tests.support.proxy import proxy_to
+from tests.tasks import booking
 
 WAIT_MS = 30_000
 OUT_OF_DATE = "the journal's data is out of date"
@@ -289,3 +290,41 @@ def test_letter_without_its_stages_input_is_replayed_only_if_forced(
         tab.once("dialog", lambda dialog: dialog.accept())
         replay.click()
         expect(tab.locator("#notice")).to_have_text("Delivered to letters.echo → letters.shout: X")
+
+
+def test_replay_names_a_failed_parent_and_forces_only_the_risks_that_it_has_shown(
+    browser: Browser, own: Cluster, journal: str, tmp_path: Path
+) -> None:
+    """The test opens its own tab, because the shared one accepts every dialog."""
+    options, order, questions = ["--journal", journal, "--namespace", "replay"], tmp_path / "order", []
+
+    def replay(id: str) -> None:
+        tab.goto(f"{url}/#task/{id}")
+        expect(tab.locator("#task h2")).to_have_text(f"Task {id}")
+        tab.locator("#task").get_by_role("button", name="Replay").click()
+
+    def refund_while_asked(dialog: Dialog) -> None:
+        questions.append(dialog.message)
+        client.enqueue("desk.forward", id="refund", after="order", when="failed").result(timeout=60)
+        dialog.accept() if len(questions) == 1 else dialog.dismiss()
+
+    order.mkdir()
+    own.serve(*options, script=booking.__file__)
+    with Client(own.endpoint, journal=journal, namespace="replay") as client, browser.new_page() as tab:
+        parent = client.enqueue(["desk.book", "desk.confirm_once"], bytes(order), id="order")
+        with pytest.raises(DependencyFailed):
+            client.enqueue("desk.forward", id="receipt", after=parent).result(timeout=60)
+        (order / "log").unlink()
+        (order / "fixed").touch()
+        url = gateway(own, *options).url
+        replay("receipt")
+        expect(tab.locator("#notice")).to_contain_text("cannot run until its parent 'order' is replayed")
+        tab.on("dialog", refund_while_asked)
+        replay("order")
+        expect(tab.locator("#notice")).to_contain_text(re.compile("compensated by task 'refund'.*--no-safe"))
+        expect(tab.locator("#task [data-key=stage]")).to_contain_text("desk.confirm_once")
+        assert ["refund" in question for question in questions] == [False, True] and parent.state == "failed"
+        [command] = re.findall("`palm (.*)`", tab.inner_text("#notice"))
+        assert palm(*shlex.split(command)).returncode == 0
+        parent.result(timeout=60)
+        assert (order / "log").read_text().split() == ["confirm7"]
