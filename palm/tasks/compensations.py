@@ -13,7 +13,8 @@ from palm.tasks.states import is_deleted
 from palm.tasks.transaction import TaskTransaction, first_column
 
 _PARENTS = (
-    "SELECT task, parent, parent = -task OR ((SELECT state FROM palm_tasks WHERE number = edge.parent) <> 'done' AND "
+    f"SELECT task, parent, parent IN (-task, {conditions.COMPENSATED} - task) "
+    "OR ((SELECT state FROM palm_tasks WHERE number = edge.parent) <> 'done' AND "
     "(SELECT MIN(parent) FROM palm_task_dependencies AS unmet WHERE unmet.task = edge.task "
     "AND unmet.parent = edge.parent) IS NULL) FROM palm_task_parents AS edge WHERE task {numbers}"
 )
@@ -41,7 +42,7 @@ def conditional_tasks(tx: TaskTransaction, numbers: Collection[int]) -> set[int]
 
 
 def compensated_steps(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, str]:
-    """Return the id of a compensation for each of these failed tasks that has one.
+    """Name a compensation for each of these failed tasks that has one.
 
     A compensation is a task with `when="failed"` that has run or may still run. It also counts for the tasks that its
     parents needed, because a refund after a shipment that never started undoes the charge before it too.
@@ -52,10 +53,10 @@ def compensated_steps(tx: TaskTransaction, numbers: Collection[int]) -> dict[int
         edges += level
         found = {dependent for dependent, _ in level} - steps
         steps |= found
-    compensated = compensated_directly(tx, steps)
+    compensated = _compensated_by_deleted_tasks(tx, steps) | compensated_directly(tx, steps)
     for parent, id, when in conditions.unrecorded_parents(tx):
         if when == "failed" and parent in steps:
-            compensated.setdefault(parent, id)
+            compensated.setdefault(parent, f"task {id!r}")
     for dependent, parent in sorted(edges, reverse=True):  # a dependent is newer than its parents
         if dependent in compensated:
             compensated.setdefault(parent, compensated[dependent])
@@ -74,5 +75,14 @@ def compensated_directly(tx: TaskTransaction, numbers: Collection[int]) -> dict[
         f"AND NOT {conditions.RUNS_AFTER_ANY_END} AND number {{numbers}}",
         {task for task, _ in followers},
     )
-    ids = {number: id for number, id in rows if not is_deleted(id)}
-    return {parent: ids[task] for task, parent in sorted(followers, reverse=True) if task in ids}
+    names = {number: f"task {id!r}" for number, id in rows if not is_deleted(id)}
+    return {parent: names[task] for task, parent in sorted(followers, reverse=True) if task in names}
+
+
+def _compensated_by_deleted_tasks(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, str]:
+    rows = tx.for_tasks(
+        f"SELECT task, (SELECT id FROM palm_tasks WHERE number = {conditions.COMPENSATED} - edge.parent) "
+        f"FROM palm_task_parents AS edge WHERE parent < {conditions.COMPENSATED} AND task {{numbers}}",
+        numbers,
+    )
+    return {step: "a task that has since been deleted" for step, id in rows if id is None or is_deleted(id)}

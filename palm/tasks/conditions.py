@@ -10,8 +10,10 @@ finishes that parent, or clears its `holder`, then calls `decide` again. In case
 through all undecided tasks.
 
 `run_when` is cleared by the decision. So that a replay and a bulk cancel still know it, the task has one more row in
-`palm_task_parents`, whose parent is its own row number negated for "ended", and one less for "failed". That matches no
-task, so other queries ignore it. If a decided task lacks the row, its `when` is unknown.
+`palm_task_parents`. Its parent is the task's own row number, subtracted from 0 for "ended" and from `COMPENSATED` for
+"failed". That matches no task, so other queries ignore it. If a decided task lacks the row, its `when` is unknown.
+
+A compensation may be deleted before the steps that it has undone, so each of them gets a row with that parent too.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from palm.tasks.states import FINAL_STATES
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, listed_ids
 
 IS_UNDECIDED = "run_when IS NOT NULL AND finished_at IS NULL"
+
+COMPENSATED = -(1 << 62)
 
 RUNS_AFTER_ANY_END = (
     "((SELECT task FROM palm_task_parents WHERE task = palm_tasks.number AND parent = -palm_tasks.number) IS NOT NULL)"
@@ -73,10 +77,24 @@ def decide(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
     if skipped:
         tx.notify_finished(skipped)
     released = _update(tx, "run_when = NULL, needs_check = 1", to_run)
+    _mark_compensated_steps(tx, released)
     # A parent may end before this transaction commits, and without seeing its changes, so look once more.
     to_check = _update(tx, "needs_check = 1", [*new, *unwatched])
     record_parents(tx, set(new).intersection(to_check))
     return [*skipped, *released, *to_check]
+
+
+def _mark_compensated_steps(tx: TaskTransaction, released: Collection[int]) -> None:
+    # Without the lock, a step that is being deleted would violate the foreign key.
+    lock = "FOR KEY SHARE SKIP LOCKED" if tx.skip_locked else ""
+    step = f"(SELECT number FROM palm_tasks WHERE number = edge.parent AND error IS NOT NULL {lock})"
+    compensations = f"SELECT number FROM palm_tasks WHERE NOT {RUNS_AFTER_ANY_END} AND number {{numbers}}"
+    if released:
+        tx.defer_for_tasks(
+            f"INSERT INTO palm_task_parents (task, parent) SELECT parent, {COMPENSATED} - task FROM palm_task_parents "
+            f"AS edge WHERE task {tx.is_among(compensations)} AND {step} IS NOT NULL ON CONFLICT DO NOTHING",
+            released,
+        )
 
 
 def decide_some(tx: TaskTransaction, first: int) -> Queries[tuple[list[int], int]]:
@@ -97,8 +115,8 @@ def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
     )
     tx.for_tasks(
         f"INSERT INTO palm_task_parents (task, parent) SELECT task, COALESCE(parent, 0) FROM ({parents}) AS found "
-        "UNION ALL SELECT number, -number - CASE WHEN run_when = 'ended' THEN 0 ELSE 1 END FROM palm_tasks "
-        "WHERE when_ids IS NOT NULL AND number {numbers} ON CONFLICT DO NOTHING",
+        f"UNION ALL SELECT number, CASE WHEN run_when = 'ended' THEN 0 ELSE {COMPENSATED} END - number "
+        "FROM palm_tasks WHERE when_ids IS NOT NULL AND number {numbers} ON CONFLICT DO NOTHING",
         numbers,
     )
     lacks_parent = "EXISTS (SELECT 1 FROM palm_task_parents WHERE task = palm_tasks.number AND parent = 0)"

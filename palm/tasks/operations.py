@@ -6,6 +6,7 @@ The operations are generators that yield when they must wait, as described in `p
 from __future__ import annotations
 
 import hashlib
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -73,7 +74,10 @@ class TaskOperations:
 
     @property
     def table(self) -> TaskTable:
-        return TaskTable(self._core.journal, self._core.namespace)
+        core = self._core
+        return TaskTable(
+            core.journal, core.namespace, names_journal=core.journal_url != os.environ.get("PALM_JOURNAL", "")
+        )
 
     @property
     def schedules(self) -> Schedules:

@@ -36,12 +36,6 @@ class FailedTask(NamedTuple):
     def stage(self) -> Stage:
         return parse_queue(self.queue).route[self.position]
 
-    @property
-    def is_at_most_once(self) -> bool:
-        """Whether the error shows that the stage is at-most-once. It is False if that is unknown."""
-        error = decode_error(self.error)
-        return isinstance(error, FateUnknown) or (isinstance(error, HandlerFailed) and bool(error._is_at_most_once))
-
     def obstacle_to_resuming(self) -> str:
         """Say why the task cannot start at its failed stage, or return ""."""
         if not (reason := self._why_input_is_missing()) and self.replay_from != NOWHERE:

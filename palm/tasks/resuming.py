@@ -161,7 +161,7 @@ class Replay:
     def _risks(self, task: FailedTask, *, resume: bool) -> list[str]:
         risks = [task.risk_of_repeat(resume=resume), task.risk_of_unknown_fate()]
         if compensation := self._compensated.get(task.number):
-            risks.insert(0, f"it is compensated by task {compensation!r}, which a replay does not undo")
+            risks.insert(0, f"it is compensated by {compensation}, which a replay does not undo")
         return list(filter(None, risks))
 
 

@@ -1,6 +1,7 @@
-"""A command that PALM suggests repeats no stage that has succeeded, and runs no step that has been compensated.
+"""With no option, no command repeats a stage that has succeeded, runs a compensated step, or drops work silently.
 
-Each example stages an incident in the simulator, repairs its cause, and follows all advice until nothing changes.
+Each example stages an incident in the simulator and repairs its cause. An operator then follows all of PALM's advice,
+or uses the commands, methods, routes and buttons of `operators` at random.
 """
 
 from __future__ import annotations
@@ -11,15 +12,11 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import redirect_stderr, redirect_stdout
 from copy import copy
-from io import StringIO
 
 import pytest
 
 import palm
-from palm.cli import tasks as tasks_command
-from palm.cli.parser import CommandParser
 from palm.cli.why import _waiting_tasks
 from palm.gateway.alerts import _journal as journal_alerts
 from palm.gateway.journal_watch import JournalWatch
@@ -27,6 +24,7 @@ from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
 from tests.support.examples import seeds
 from tests.support.rare_states import reach
+from tests.tasks.operators import BULK_CANCELS, REPLAYS_BY_ID, Operator, commands_in, palm_tasks
 from tests.tasks.steps import on_table
 
 EFFECTS: list[str] = []
@@ -98,8 +96,14 @@ class Incident:
         """The tasks that the advice must leave to the operator."""
         self.dependents: set[str] = set()
         """The tasks that have failed because of those. They are listed only if their server has other failures."""
+        self.conditional: set[str] = set()
+        """The tasks with `when`, and their dependents."""
+        self.failing_stages: dict[str, str] = {}
+        """The stage at which each pipeline fails."""
 
     def add(self, route: str | list[str], order: str, id: str = "", **options: object) -> palm.Task:
+        if options.get("when", "done") != "done":
+            self.conditional.add(id or order)
         return self.client.enqueue(route, order, id=id or order, **options)
 
     def expect(self, order: str, *steps: str) -> None:
@@ -112,10 +116,21 @@ class Incident:
 
     def pipeline(self, order: str) -> None:
         steps = self.rng.sample(["charge", "ship", "sync", "pay", "report"], self.rng.randint(1, 4))
-        self.break_one(order, *steps)
         route = [f"{self.rng.choice(['shop', 'mail'])}.{step}" for step in steps]
+        self.failing_stages[order] = route[steps.index(self.break_one(order, *steps))]
         self.add(route, order, key=self.rng.choice([None, "tenant"]))
         self.expect(order, *steps)
+
+    def pipeline_with_handler(self, order: str) -> None:
+        """The handler may still wait for a delay or a retry, and has a dependent."""
+        FAULTS[f"{order} ship"] = "error"
+        self.break_one(order, "sync", "nothing")
+        pipeline, delay = self.add(["shop.charge", "mail.ship"], order), self.rng.choice([0, 60])
+        handler = self.add("shop.sync", order, f"{order}/handler", after=pipeline, when="failed", delay=delay)
+        self.conditional.add(self.add("mail.report", order, f"{order}/report", after=handler).id)
+        self.expect(order, "charge", "sync", "report")
+        self.failing_stages[order] = "mail.ship"
+        self.undecided.add(order)
 
     def several_results(self, order: str) -> None:
         rest = self.rng.choice([["ship"], ["charge", "ship"], ["pay", "ship"]])
@@ -133,6 +148,7 @@ class Incident:
         self.expect(order, "refund", *["charge"] * (broken == "ship"))
         self.undecided.add(f"{order}/{broken}")
         self.dependents.add(f"{order}/ship")
+        self.conditional.add(f"{order}/refund")
 
     def refund_of_last_step(self, order: str) -> None:
         """The refund names only the shipment, and may still wait for a delay when the advice is followed."""
@@ -174,6 +190,7 @@ class Incident:
 
 SHAPES = [
     *[Incident.pipeline] * 3,
+    Incident.pipeline_with_handler,
     Incident.several_results,
     Incident.saga,
     Incident.refund_of_last_step,
@@ -182,23 +199,6 @@ SHAPES = [
     Incident.declined,
     Incident.unknown_fate,
 ]
-
-
-def palm_tasks(table: TaskTable, words: list[str]) -> str:
-    """Run `palm tasks` on a simulated journal, and return its output and notices."""
-    parser = CommandParser(prog="palm tasks")
-    tasks_command.add_arguments(parser)
-    args = parser.parse_args(words)
-    with redirect_stderr(StringIO()) as output, redirect_stdout(output):
-        args.action(table, args)
-    return output.getvalue()
-
-
-def commands_in(text: str) -> list[str]:
-    """Return the arguments of each `palm tasks` that the text suggests."""
-    commands = re.findall("`palm tasks ([^`]*)`", text)
-    assert len(commands) == text.count("palm tasks "), f"a suggestion lacks its backticks: {text}"
-    return commands
 
 
 def suggestions(table: TaskTable) -> list[tuple[str, str]]:
@@ -223,46 +223,117 @@ def follow_advice(sim: Simulation, client: palm.Client, rng: random.Random) -> s
         reach(f"{source}: {command.split()[0]}")
         output += on_table(client, palm_tasks, shlex.split(command))
         sim.run(rng.choice([0, 0, 1]))
-    assert set(commands_in(output)) <= {command for _, command in commands}, "a repair has advice of its own to follow"
-    return set(re.findall("^palm tasks: task '(.*?)': ", output, re.MULTILINE))
+    return set(forcing_commands(output))
 
 
-@pytest.mark.reaches("dashboard: replay", "dashboard: run-now", "why: resume", "tasks: resume")
-@pytest.mark.parametrize("seed", seeds(30, in_ci=3))
-def test_following_all_advice_finishes_the_work_and_repeats_nothing(seed: int, monkeypatch, caplog) -> None:
+def forcing_commands(text: str) -> dict[str, list[str]]:
+    """Return the command that forces each replay that the text refuses."""
+    commands = map(shlex.split, commands_in(text))
+    return {words[-1]: words for words in commands if {"--no-resume", "--no-safe"}.intersection(words)}
+
+
+@pytest.fixture
+def sim(seed: int, monkeypatch, caplog) -> Iterator[Simulation]:
     caplog.set_level("CRITICAL", "palm")
-    rng = random.Random(seed)
-    monkeypatch.setattr("palm.tasks.table.MAX_SWEEP_TASKS", rng.choice([2, 2_000]))
-    EFFECTS.clear()
+    monkeypatch.setattr("palm.tasks.table.MAX_SWEEP_TASKS", [2, 2_000][seed % 2])
     FAULTS.clear()
     with simulate(Steps, name="shop", seed=seed) as sim:
         sim.serve(Steps, name="mail")
         sim.serve(Steps, name="bank")
-        client = sim.client()
-        incident = Incident(client, rng)
-        client.enqueue(["bank.report", "shop.report", "mail.report"], "first").result()
-        EFFECTS.clear()
-        for number in range(10):  # enough retries for an alert
-            FAULTS[f"r{number} sync"] = "error"
-            incident.add(["shop.charge", "mail.sync"], f"r{number}")
-            incident.expect(f"r{number}", "charge", "sync")
-        for number, shape in enumerate(rng.sample(SHAPES * 2, 14)):
-            shape(incident, f"o{number}")
-        sim.run(3)
-        sim.crash("bank[0]")
-        sim.restart("bank[0]")
+        yield sim
+
+
+def stage_incident(sim: Simulation, rng: random.Random, retries: int = 0) -> Incident:
+    incident = Incident(sim.client(), rng)
+    incident.client.enqueue(["bank.report", "shop.report", "mail.report"], "first").result()
+    EFFECTS.clear()
+    for number in range(retries):
+        FAULTS[f"r{number} sync"] = "error"
+        incident.add(["shop.charge", "mail.sync"], f"r{number}")
+        incident.expect(f"r{number}", "charge", "sync")
+    for number, shape in enumerate(rng.sample(SHAPES * 2, 14)):
+        shape(incident, f"o{number}")
+    sim.run(3)
+    sim.crash("bank[0]")
+    sim.restart("bank[0]")
+    sim.run(20)
+    return incident
+
+
+def repair_faults() -> None:
+    for step in [step for step, fault in FAULTS.items() if fault != "answer"]:
+        del FAULTS[step]
+
+
+@pytest.mark.reaches("dashboard: replay", "dashboard: run-now", "why: resume", "tasks: resume")
+@pytest.mark.parametrize("seed", seeds(30, in_ci=3))
+def test_following_all_advice_finishes_the_work_and_repeats_nothing(sim: Simulation, seed: int) -> None:
+    rng = random.Random(seed)
+    incident = stage_incident(sim, rng, retries=10)  # enough for an alert
+    client = incident.client
+    paused, route = rng.choice([("shop", "shop.ship"), ("mail.ship", "mail.ship")])
+    on_table(client, TaskTable.pause, paused)
+    incident.add(route, "held")  # `palm why` names a pause only if its server has unfinished tasks
+    incident.expect("held", "ship")
+    repair_faults()
+    for _ in range(4):
+        undecided = follow_advice(sim, client, rng)
+        sim.run(15)
+    on_table(client, palm_tasks, ["run-now", "--all"])  # a few retries get no alert
+    sim.run(10)
+    assert Counter(EFFECTS) == Counter(incident.expected)
+    assert incident.undecided <= undecided <= incident.undecided | incident.dependents
+
+
+@pytest.mark.reaches(*REPLAYS_BY_ID, "a forced replay resumes", "a forced replay starts again")
+@pytest.mark.parametrize("seed", seeds(30, in_ci=3))
+def test_every_replay_finishes_the_safe_work_and_says_how_to_force_the_rest(sim: Simulation, seed: int) -> None:
+    rng = random.Random(seed)
+    incident, operator = stage_incident(sim, rng), Operator(sim)
+    repair_faults()
+    for _ in range(3):
+        for info in rng.sample(failed := operator.client.tasks("failed"), len(failed)):
+            reach(way := rng.choice([*REPLAYS_BY_ID]))
+            told = REPLAYS_BY_ID[way](operator, info.id)
+            assert info.id in forcing_commands(told) or info.id not in incident.undecided, f"{way}: {told}"
+            if rng.random() < 0.1:
+                operator.shell("replay", "--all", *rng.choice([[], ["--server", "mail"], ["--function", info.stage]]))
+            sim.run(rng.choice([0, 0, 1]))
+        operator.shell("run-now", "--all")
         sim.run(20)
-        paused, route = rng.choice([("shop", "shop.ship"), ("mail.ship", "mail.ship")])
-        on_table(client, TaskTable.pause, paused)
-        incident.add(route, "held")  # `palm why` names a pause only if its server has unfinished tasks
-        incident.expect("held", "ship")
-        repaired = [step for step, fault in FAULTS.items() if fault != "answer"]
-        for step in repaired:
-            del FAULTS[step]
-        for _ in range(4):
-            undecided = follow_advice(sim, client, rng)
-            sim.run(15)
-        on_table(client, palm_tasks, ["run-now", "--all"])  # a few retries get no alert
-        sim.run(10)
-        assert Counter(EFFECTS) == Counter(incident.expected)
-        assert incident.undecided <= undecided <= incident.undecided | incident.dependents
+    commands = forcing_commands(operator.shell("replay", "--all"))
+    sim.run(10)
+    assert Counter(EFFECTS) == Counter(incident.expected)
+    assert incident.undecided <= commands.keys() <= incident.undecided | incident.dependents
+
+    for id in sorted(incident.undecided):
+        info, before = operator.client.task(id).info(), len(EFFECTS)
+        assert not forcing_commands(operator.shell(*commands[id]))
+        operator.client.task(id).results()
+        steps = [stage.partition(".")[2] for stage in info.route.split(" -> ")]
+        resumes = "--no-resume" not in commands[id]
+        reach("a forced replay resumes" if resumes else "a forced replay starts again")
+        assert EFFECTS[before].split()[1] == (info.stage.partition(".")[2] if resumes else steps[0])
+        sim.run(1)
+
+
+@pytest.mark.parametrize("seed", seeds(30, in_ci=len(BULK_CANCELS)))
+def test_bulk_cancel_and_deletion_drop_only_the_work_that_they_name(sim: Simulation, seed: int) -> None:
+    rng, way = random.Random(seed), [*BULK_CANCELS][seed % len(BULK_CANCELS)]
+    incident, operator = stage_incident(sim, rng), Operator(sim)
+    incident.undecided_refund("last")
+    sim.run(1)
+    tasks = {info.id: info for info in operator.client.tasks(limit=1_000)}
+    failed = {id: stage for id, stage in incident.failing_stages.items() if tasks[id].state == "failed"}
+    assert {id: tasks[id].stage for id in failed} == failed
+    for function in "shop.charge", "mail.ship", "report":
+        operator.shell("delete", "--failed", "--function", function)
+        deleted = tasks.keys() - {info.id for info in operator.client.tasks(limit=1_000)}
+        assert all(tasks.pop(id).stage.endswith(function) for id in deleted)
+
+    left = [id for id in incident.conditional if id in tasks and operator.client.task(id).state == "waiting"]
+    assert re.search(f'{len(left)} left|"left": {len(left)}', BULK_CANCELS[way](operator))
+    repair_faults()
+    operator.shell("run-now", *left)
+    sim.run(70)
+    assert {operator.client.task(id).state for id in left} == {"done"}

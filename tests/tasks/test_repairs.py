@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
 from contextlib import closing
 from functools import partial
@@ -20,10 +21,11 @@ from palm.tasks.requests import NewTask, request_for
 from palm.tasks.run_now import run_retries_now
 from palm.tasks.table import TaskTable
 from palm.testing import simulate
+from tests.tasks.operators import commands_in, palm_tasks
 from tests.tasks.steps import on_table
 from tests.tasks.table_dispatcher import MemoryDatabase
 from tests.tasks.test_incidents import add_failed, ids, raised, table
-from tests.tasks.test_model_of_repairs import EFFECTS, FAULTS, Steps, commands_in, palm_tasks
+from tests.tasks.test_model_of_repairs import EFFECTS, FAULTS, Steps
 
 __all__ = ["table"]  # a fixture
 
@@ -78,6 +80,79 @@ def test_safe_replay_says_which_tasks_need_a_decision_and_why(table: TaskTable, 
     assert commands_in(capsys.readouterr().err) == ["replay --no-safe refunded", "replay --no-safe lost"]
     assert run(capsys, "replay plain", 1)["replayed"] == 0
     assert run(capsys, "replay --no-safe lost refunded")["replayed"] == 3
+
+
+def test_step_stays_compensated_once_its_compensation_is_gone(table: TaskTable, capsys) -> None:
+    for when in "failed", "ended":
+        add_failed(table, when, "shop.charge", raised("down"))
+        add(table, f"{when}/ship", after=when)
+        add(table, "follower", after=f"{when}/ship", when=when)
+        table.delete("follower")
+    outcome = run(capsys, "replay --all")
+    assert outcome["replayed"] == 2 and "has since been deleted" in outcome["unsafe"]["failed"]
+    assert ids(table, "failed") == {"failed", "failed/ship"}
+
+
+def test_forcing_command_works_in_another_shell(table: TaskTable, capsys, monkeypatch) -> None:
+    id, url, table.namespace = "-it's $7", table.journal.url, "staging"
+    add_failed(table, id, "shop.pay", FateUnknown("its process stopped"))
+    monkeypatch.delenv("PALM_JOURNAL")
+    assert main(["tasks", "replay", "--all", "--journal", url, "--namespace", "staging"]) == 0
+    [command] = commands_in(capsys.readouterr().err)
+    with palm.Client(journal=url, namespace="staging") as client, pytest.raises(palm.BadRequest) as refusal:
+        client.task(id).replay()
+    assert commands_in(str(refusal.value)) == [command]
+    assert main(["tasks", *shlex.split(command)]) == 0 and table.info(id).state == "waiting"
+
+
+def test_replay_of_a_dependent_names_its_failed_parent_and_runs_with_it(table: TaskTable, capsys) -> None:
+    add(table, "charge")
+    add(table, "ship", after="charge")
+    add(table, "review", after="charge", delay=3600)
+    table.cancel("ship")
+    table.cancel("charge")
+    assert main(["tasks", "replay", "ship"]) == 0
+    assert commands_in(told := capsys.readouterr().err) == ["replay charge"] and "0 replayed" in told
+    assert run(capsys, "replay charge")["replayed"] == 3 and not ids(table, "failed")
+    assert table.look_up("review", "not_before")[0] > time.time()
+
+
+def test_function_selects_the_stage_at_which_a_task_is(table: TaskTable, capsys) -> None:
+    route = ["docs.save", "docs.notify"]
+    add_failed(table, "saved", route, HandlerFailed(kind="OSError", text="down", server="docs", function="notify"))
+    for id in "done", "waiting", "unsaved":
+        add(table, id, route)
+    for id in "abc":
+        add_failed(table, id, route, raised("down"))
+    with table.journal.transaction() as tx:
+        tx.execute("UPDATE palm_tasks SET resume_stage = 1 WHERE id = 'waiting'")
+        tx.execute("UPDATE palm_tasks SET state = 'done', finished_at = 1, due_at = 1e12 WHERE id = 'done'")
+    listed = [(task["id"], task["stage"]) for task in run(capsys, "ls --function notify --limit 3")]
+    assert listed == [("waiting", "docs.notify"), ("done", None), ("saved", "docs.notify")]
+    assert [(group["stage"], group["tasks"]) for group in run(capsys, "errors")] == [(route[0], 3), (route[1], 1)]
+    assert [group["latest"] for group in run(capsys, "errors --function docs.notify")] == ["saved"]
+    assert run(capsys, "cancel --all --function docs.notify")["cancelled"] == 1
+    assert run(capsys, "replay --all --function docs.save --error down")["replayed"] == 3
+    assert run(capsys, "delete --failed --function docs.notify") == {"deleted": 1}
+    assert ids(table, "waiting") == {"unsaved", *"abc"}
+
+
+def test_bulk_cancel_leaves_tasks_with_when_unless_it_names_them(table: TaskTable, capsys) -> None:
+    add(table, "step")
+    add(table, "undecided", "shop.refund", after="step", when="failed")
+    add(table, "dependent", "mail.send", after="undecided")
+    add_failed(table, "forced", "shop.ship", raised("down"))
+    add(table, "decided", "shop.refund", after="forced", when="failed")
+    add(table, "clean up", "shop.clean", after="forced", when="ended")
+    table.replay("forced", safe=False)
+    with table.journal.transaction() as tx:
+        tx.execute("UPDATE palm_tasks SET state = 'done', finished_at = 1, due_at = 1e12 WHERE id = 'forced'")
+    add(table, "plain", after="forced")
+    add_in_own_transaction(table, "new", after="step", when="failed")
+    add_in_own_transaction(table, "new dependent", after="dependent")
+    assert run(capsys, "cancel --all --state waiting") == {"cancelled": 2, "left": 6}
+    assert ids(table, "failed") == {"step", "plain"}
+    assert run(capsys, "cancel --all --function shop.clean") == {"cancelled": 1, "left": 0}
 
 
 def test_timeout_is_unsafe_unless_its_worker_has_ruled_out_at_most_once(table: TaskTable, capsys) -> None:
