@@ -222,6 +222,8 @@ class Answer(Struct, kw_only=True):
     findings: list[Finding] = []
     leading_failures: int = 0
     """How many of the failures came before the first message that was delivered, if there is one."""
+    readable_files: set[int] | None = None
+    """The numbers of the files of which a row could be read. A worker of 0.16.0 does not report them."""
     headers: list[FileHeader] = []
     """The headers of the files, without those that have the same columns as the one before."""
     conventions: Conventions | None = None

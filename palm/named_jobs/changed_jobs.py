@@ -1,4 +1,4 @@
-"""The advice that ends a `JobChanged` error, or the warning about a job that has already finished.
+"""The advice that ends a `JobChanged` error.
 
 An incremental job is never advised to replace its output: if its old inputs have been archived, one late row would then
 delete a whole partition.
@@ -6,6 +6,9 @@ delete a whole partition.
 
 from __future__ import annotations
 
+from typing import Sequence
+
+from palm.named_jobs.connector import Sink, is_one_file
 from palm.named_jobs.continuation import MOVE_FILE_AWAY, NEW_FOLDER, find_successor, load_roots
 from palm.named_jobs.job_records import value_sql
 from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
@@ -26,18 +29,21 @@ def advice_for_settings(tx: Transaction, namespace: str, job: JobInfo, *, is_inc
     if is_incremental:
         return (
             f"{_start_over(job.name)}. The old output stays, so {NEW_FOLDER}. In the old folder, an incremental job "
-            "would repeat rows, and must not have replace=True, with which one late row deletes its whole partition"
+            "skips only the files that a job with the same route has written there, unless that job is deleted"
         )
     return general_advice(job.name, is_incremental=False)
 
 
-def advice_for_new_files(job: JobInfo, tx: Transaction) -> str:
-    """Return the advice for a run of a finished job, which reads no files."""
+def advice_for_changed_files(job: JobInfo, sinks: Sequence[Sink], are_all_new: bool, tx: Transaction) -> str:
+    """Return the advice for a finished job that is not incremental, and whose source has new or changed files."""
+    start_over = general_advice(job.name, is_incremental=False)
     if _needs_whole_input(tx, job):
-        return f"Its results are computed from the whole input. {general_advice(job.name, is_incremental=False)}"
+        return f"Its results are computed from the whole input. {start_over}"
+    if not are_all_new or any(map(is_one_file, sinks)):
+        return start_over
     return (
-        "To read the new files in each run, start a new job with Files(..., incremental=True) or --incremental. It "
-        "reads the old files too, so give it a new folder"
+        "To read the new files in each run, start a job with a new name, with Files(..., incremental=True) or "
+        f"--incremental, and without replace. It reads the old files too, so give it a new output. {start_over}"
     )
 
 

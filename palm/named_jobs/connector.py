@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
+from palm.core.route import Route
 from palm.errors import ResultRejected
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.payloads.column_types import ColumnType
@@ -146,7 +147,7 @@ class SentRows(NamedTuple):
 
 
 class SourceJournal(NamedTuple):
-    """Internal: lets the source of an incremental job keep records that are too many for its position.
+    """Internal: lets a source of files keep records that are too many for its position.
 
     Attributes:
         job: The job's key in the journal's tables.
@@ -159,6 +160,58 @@ class SourceJournal(NamedTuple):
     read: Callable[[Callable[[Transaction], Any]], Any]
     commit_with_batch: Callable[[Callable[[Transaction], None]], None]
     source_index: int = 0
+
+
+class InputCheck(NamedTuple):
+    """Internal: the job whose input files are to be checked. See `palm.named_jobs.input_checks`.
+
+    Attributes:
+        job: The job's key in the journal's tables, or 0 for a new job.
+        has_begun: Whether the job has read a row.
+        read: As in `SourceJournal`.
+    """
+
+    job: int
+    token: str
+    has_begun: bool
+    route: Route
+    sinks: Sequence[Sink]
+    read: Callable[[Callable[[Transaction], Any]], Any]
+    source_index: int = 0
+
+
+class FileChange(NamedTuple):
+    """Internal: a file that a finished job has not read as it is now. `event` is a phrase such as `IS_NEW`."""
+
+    name: str
+    url: str
+    event: str
+
+
+IS_NEW = "is new"
+
+
+class RepeatedFiles(NamedTuple):
+    """Internal: files of the source `url` whose rows the job `writer` has written to `folder`.
+
+    Attributes:
+        is_finished: Whether that job has finished.
+        is_join: Whether it has keyed state and several sources, so that its rows belong to no single file.
+    """
+
+    names: list[str]
+    url: str
+    folder: str
+    writer: str
+    is_finished: bool
+    is_join: bool
+
+    def __str__(self) -> str:
+        more = f" and {len(self.names) - 3:,} more" if len(self.names) > 3 else ""
+        return (
+            f"the job {self.writer!r} has already written {', '.join(self.names[:3])}{more} of {self.url} to "
+            f"{self.folder}, with the same content and route"
+        )
 
 
 class Continues(Protocol):
@@ -209,7 +262,7 @@ class JobContext(NamedTuple):
         id: Internal: the job's key in the journal's tables.
         check_owner: Internal: takes a transaction of the journal, and raises if another process has taken the job over.
         source: Internal: the job's source, so that a sink can tell whether it ends.
-        source_journal: Internal: set only for an incremental source.
+        source_journal: Internal: set only for a source of files.
         earlier_tokens: Internal: the tokens of the jobs that this one continues, directly or through others.
         is_repeating: Internal: returns whether an earlier run may have begun the sink's current write.
         failure_limit: Internal: tells a sink whether it may replace earlier output.
@@ -356,6 +409,14 @@ class FileConnector(Connector):
     def _palm_uploads_each_result(self) -> bool:
         """Whether this is an open sink that uploads the results of one write at once, each as its own object."""
         return False
+
+    def _palm_find_repeated(self, check: InputCheck) -> list[RepeatedFiles]:
+        """Return this source's unread files that other jobs have written to the job's folders."""
+        return []
+
+    def _palm_find_changed(self, check: InputCheck) -> list[FileChange]:
+        """Return this source's files that are new or have changed since the job has finished."""
+        return []
 
     def _palm_find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
         """Return the errors of results that `write` rejects before it changes anything, by index. It may miss some."""

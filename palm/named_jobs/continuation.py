@@ -16,7 +16,7 @@ from typing import Callable, Sequence
 
 from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.azure_containers import container_in
-from palm.named_jobs.connector import Connector, Continues, Sink, replaces_folder
+from palm.named_jobs.connector import Connector, Continues
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.incremental import record_finish
 from palm.named_jobs.job_records import JobRecords, has_key_sql
@@ -69,7 +69,7 @@ def is_continued(job: JobInfo) -> bool:
     return job.source.endswith(CONTINUED_SUFFIX)
 
 
-def check_request(name: str, source: object, sinks: Sequence[Sink]) -> None:
+def check_request(name: str, source: object) -> None:
     """Raise BadRequest if the source has `continues`, and the other arguments of the run rule that out."""
     if isinstance(source, Merge) and any(map(continues_of, source.sources.values())):
         raise BadRequest(f"continues= cannot be used in a Merge: omit it, and {NEW_FOLDER}")
@@ -78,11 +78,6 @@ def check_request(name: str, source: object, sinks: Sequence[Sink]) -> None:
         return
     if name == continues.name:
         raise BadRequest(f"the job {name!r} cannot continue itself: give it a new name, such as {name + '-2'!r}")
-    if any(map(replaces_folder, sinks)):
-        raise BadRequest(
-            f"continues= cannot be used with replace=True, which would delete rows of {continues.name!r} whose files "
-            f"are not read again: omit replace=, or to rebuild the output, {NEW_FOLDER}"
-        )
 
 
 def take_over(tx: Transaction, namespace: str, continues: Continues, root: str) -> Inheritance:

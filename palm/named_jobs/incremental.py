@@ -6,6 +6,7 @@ those of the finish before. The difference is what the run has added, including 
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from typing import NamedTuple, Sequence
 
 import msgspec
@@ -15,12 +16,14 @@ from palm.core.message import Instance
 from palm.core.route import Route, Stage
 from palm.errors import BadRequest, UnreadableRecord
 from palm.messaging.jobs.message_outcomes import Outcome
-from palm.named_jobs.connector import Connector, Sink, is_one_file
+from palm.named_jobs.connector import Connector, Sink, is_one_file, replaces_folder
 from palm.named_jobs.iterable_sources import description_of
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack
-from palm.named_jobs.stored_records import IncrementalRuns, InputFile, RecordKind, RunTotals
+from palm.named_jobs.stored_records import IncrementalRuns, RecordKind, RunTotals
 from palm.ports.journal import Transaction
+
+_REPLACE = ", replace=True"
 
 
 class LastRun(NamedTuple):
@@ -51,11 +54,25 @@ def is_incremental(source: object) -> bool:
 
 
 def with_reload_advice(reason: str) -> str:
-    """Complete the failure of an unreadable row. Its file counts as read, so neither a retry nor an option loads it."""
+    """Complete the failure of an unreadable row, which a retry does not send."""
     return (
-        f"{reason}. To load such rows after the fix, rename the file if all its rows failed, and otherwise replace "
-        "their whole day or other partition in a separate job"
+        f"{reason}. If no row of the file could be read, correct the file or the options, and the next run reads it "
+        "again. Otherwise replace the whole day or other partition in a separate job"
     )
+
+
+def check_new_job(sinks: Sequence[Sink]) -> None:
+    if any(map(replaces_folder, sinks)):
+        raise BadRequest(
+            "incremental=True cannot be used with replace=True, because one late row would delete all earlier rows of "
+            "its partition or folder: omit replace, and correct a day in a separate job that is not incremental"
+        )
+
+
+def with_replace_dropped(stored: Sequence[str], current: Sequence[str]) -> list[str]:
+    """Return the stored descriptions of a job's sinks, without `replace` wherever the run has left it out."""
+    pairs = zip_longest(stored, current[: len(stored)], fillvalue=_REPLACE)
+    return [before if _REPLACE in now else before.replace(_REPLACE, "") for before, now in pairs]
 
 
 def check_sinks(sinks: Sequence[Sink]) -> None:
@@ -83,12 +100,11 @@ def stage_refusal(stage: Stage, class_name: str) -> BadRequest:
     )
 
 
-def count_added(tx: Transaction, job: int, *, files: int = 0, rows: int = 0, oldest: InputFile | None = None) -> None:
+def count_added(tx: Transaction, job: int, *, files: int = 0, rows: int = 0) -> None:
     """Add to the job's counts. This is not idempotent, so it must be part of one of the job's commits."""
     runs = _load(tx, job)
     runs.files += files
     runs.rows += rows
-    runs.oldest_input = _oldest_of(runs.oldest_input, oldest)
     _save(tx, job, runs)
 
 
@@ -100,9 +116,6 @@ def record_finish(tx: Transaction, job: int, owner: str) -> None:
         sent = max(0, sent)  # see `continuation.pin`
         runs.before_last, runs.last = runs.last, RunTotals(runs.files, runs.rows, sent, retries)
         runs.finisher = owner
-        can_retry = tx.execute("SELECT 1 FROM palm_failures WHERE job = ? AND state = 'failed' LIMIT 1", [job])
-        runs.oldest_retriable = _oldest_of(runs.oldest_retriable, runs.oldest_input) if can_retry else None
-        runs.oldest_input = None
         _save(tx, job, runs)
 
 
@@ -117,19 +130,6 @@ def load_current_run(tx: Transaction, job: int) -> LastRun:
     runs = _load(tx, job)
     has_retried = tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND retries > ?", [job, runs.last.retries])
     return LastRun(runs.files - runs.last.files, runs.rows - runs.last.rows, runs.last.sent, bool(has_retried))
-
-
-def load_oldest_input(tx: Transaction, job: int) -> InputFile | None:
-    """Return the oldest file whose rows the job may have sent since its last finish."""
-    runs = _load(tx, job)
-    if runs.oldest_retriable is None:
-        return runs.oldest_input
-    has_retried = tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND retries > ?", [job, runs.last.retries])
-    return _oldest_of(runs.oldest_input, runs.oldest_retriable) if has_retried else runs.oldest_input
-
-
-def _oldest_of(*files: InputFile | None) -> InputFile | None:
-    return min(filter(None, files), default=None)
 
 
 def _load(tx: Transaction, job: int) -> IncrementalRuns:

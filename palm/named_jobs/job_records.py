@@ -53,6 +53,9 @@ class JobRecords:
     def in_group(self, tx: Queries, group: int) -> dict[bytes, bytes]:
         return dict(tx.execute(*self._select("key, value", "AND window_end = ?", group)))
 
+    def keys_in_group(self, tx: Queries, group: int) -> list[bytes]:
+        return [key for (key,) in tx.execute(*self._select("key", "AND window_end = ?", group))]
+
     def starting_with(self, tx: Queries, group: int, prefix: bytes) -> dict[bytes, bytes]:
         """Return the records of a group whose keys are `prefix` followed by ASCII text, in the order of their keys."""
         clauses = "AND window_end = ? AND key >= ? AND key < ? ORDER BY key"

@@ -96,7 +96,7 @@ class Reader:
         source = self._source
         if not isinstance(context.source, FileConnector):
             self._must_warn_if_endless = any(map(replaces_folder, context.sinks))
-        if is_incremental(source):
+        if is_incremental(source) or isinstance(source, FileConnector | Merge):
             journal = SourceJournal(self._job.id, partial(self._journal.transact, read_only=True), self._writes.append)
             context = context._replace(source_journal=journal)
         if isinstance(source, IterableSource):
@@ -274,7 +274,9 @@ class Reader:
         if len(set(ids)) < len(ids) or not self._known_ids.isdisjoint(ids):
             first_indexes: dict[str, int] = {}
             for index, id in enumerate(ids):
-                if id not in self._known_ids:
+                # A file without a readable row is read again, and each row that still fails must be reported.
+                fails_again = isinstance(batch.payloads[index], Unreadable) and is_incremental(self._source)
+                if id not in self._known_ids or fails_again:
                     first_indexes.setdefault(id, index)
             ids, indexes = list(first_indexes), list(first_indexes.values())
             records = dict(enumerate(records_of(batch.records, indexes))) if batch.records else None

@@ -123,7 +123,7 @@ class RunRequest:
         options.create_runner(core, (), parse_route(route))  # checks the options
         if incremental.is_incremental(source):
             incremental.check_sinks(sinks)
-        continuation.check_request(name, source, sinks)
+        continuation.check_request(name, source)
         engine = None if direct is None else direct(source, parse_route(route), sinks)
         if self.returns is not None:
             ResultDecoder(self.returns)  # checks the type

@@ -16,11 +16,11 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
-from palm.named_jobs import continuation, failure_limit, incremental
+from palm.named_jobs import continuation, failure_limit, incremental, input_checks
 from palm.named_jobs.azure_containers import are_same, as_stored, save_descriptions
-from palm.named_jobs.changed_jobs import advice_for_new_files, advice_for_settings, general_advice
+from palm.named_jobs.changed_jobs import advice_for_changed_files, advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
-from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
+from palm.named_jobs.connector import IS_NEW, Connector, FileConnector, InputCheck, JobContext, Sink, Source
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
 from palm.named_jobs.direct_hint import DirectCheck, DirectHint
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
@@ -28,6 +28,7 @@ from palm.named_jobs.failure_limit import FailureLimit, TotalsMissing, TotalsWit
 from palm.named_jobs.failure_report import describe_failures
 from palm.named_jobs.first_chunks import FirstChunks, first_failures_query
 from palm.named_jobs.frame_warnings import FrameWarnings
+from palm.named_jobs.input_checks import parts_of
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
@@ -110,6 +111,8 @@ class NamedJobRunner:
         self._advice = general_advice(spec.name, is_incremental=self._is_incremental)
         """The end of a `JobChanged` error."""
         self._has_withheld_totals = False
+        self._was_read: bool | None = None
+        """Whether an earlier run had read the source to its end, so that this one does not list its files."""
 
     def run(self) -> tuple[JobInfo, str]:
         """Return the job, and the text of `TooManyFailures`, which is empty if the job is within its limit."""
@@ -120,6 +123,8 @@ class NamedJobRunner:
         self.is_running = True
         try:
             job = self._run_until_finished()
+            if self._was_read and not self._is_incremental and _reads_files(self._spec.source):
+                self._check_unchanged(job)
             return job, self._report_failures(job)
         except JobChanged as error:
             raise JobChanged(
@@ -141,15 +146,14 @@ class NamedJobRunner:
             if job is not None and job.state == "finished" and (has_waited or not may_reopen):
                 if isinstance(source, IterableSource | Merge):
                     source.check_finished(position)
-                if not has_waited and _reads_files(source):
-                    advice = shared.journal.transact(partial(advice_for_new_files, job), read_only=True)
-                    logging.getLogger("palm.client").warning(
-                        "job %r: nothing was read, because the job has already finished. %s", job.name, advice
-                    )
                 return job
             if job is not None and job.state == "finished" and continuation.is_continued(job):
                 self._skip_continued(shared, job)
                 return job
+            if job is None and self._is_incremental:
+                incremental.check_new_job(self._spec.sinks)
+            if not owner and (job is None or not self._was_read) and _reads_files(source):
+                input_checks.check_not_repeated(self._spec.name, source, self._create_check(shared, job))
             if job is None:
                 self._find_root()  # now, so that the claim does not wait for a filesystem while it holds locks
             core.run_steps(core.connect)
@@ -183,6 +187,19 @@ class NamedJobRunner:
                 while shared.threads.running.total():  # a thread that is still blocked would share its source or sink
                     self._check_standby()
                     time.sleep(STOP_CHECK_INTERVAL_S)
+
+    def _create_check(self, shared: SharedState, job: JobInfo | None) -> InputCheck:
+        read = partial(shared.journal.transact, read_only=True)
+        if job is None:
+            return InputCheck(0, "", False, self._route, self._spec.sinks, read)
+        return InputCheck(job.id, job.token, job.ledger.sent > 0, self._route, self._spec.sinks, read)
+
+    def _check_unchanged(self, job: JobInfo) -> None:
+        check = self._create_check(SharedState(self._core, job.name), job)
+        if changes := input_checks.find_changes(self._spec.source, check):
+            are_all_new = all(change.event == IS_NEW for change in changes)
+            self._advice = check.read(partial(advice_for_changed_files, job, self._spec.sinks, are_all_new))
+            raise JobChanged(f"it has finished reading, but {input_checks.describe_changes(changes)}")
 
     def _create_limit(self) -> FailureLimit:
         return FailureLimit(self._spec.max_failures, is_incremental=self._is_incremental)
@@ -243,21 +260,25 @@ class NamedJobRunner:
         """
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         if job is None:
+            self._was_read = False
             return None, None
+        sinks = incremental.with_replace_dropped(job.sinks, self._sinks) if self._is_incremental else job.sinks
         source = job.source.removesuffix(continuation.CONTINUED_SUFFIX)
         changes = [
             f"its {setting} was {before!s:.300}, but is now {now!s:.300}"
             for setting, before, now, is_same in (
                 ("source", source, self._source, are_same([source], [self._source])),
                 ("route", job.route, self._spec.route, parse_route(job.route) == self._route),
-                ("list of sinks", job.sinks, self._sinks, are_same(job.sinks, self._sinks)),
+                ("list of sinks", job.sinks, self._sinks, are_same(sinks, self._sinks)),
             )
             if not is_same
         ]
         if changes and (job.ledger.sent or not continuation.can_recreate(tx, job, self._continues)):
             self._advice = advice_for_settings(tx, self._core.namespace, job, is_incremental=self._is_incremental)
             raise JobChanged(", and ".join(changes))
-        [(position,)] = tx.execute("SELECT position FROM palm_jobs WHERE id = ?", [job.id])
+        [(position, is_read)] = tx.execute("SELECT position, is_read FROM palm_jobs WHERE id = ?", [job.id])
+        if self._was_read is None:
+            self._was_read = bool(is_read) and not changes
         return None if changes else job, json.loads(position)
 
     def _claim(self, shared: SharedState, owner: str, last_commit: int | None, tx: Transaction) -> Claim | None:
@@ -289,6 +310,9 @@ class NamedJobRunner:
             job, position = self._find_job(tx)
         assert job is not None, "the job has just been inserted"
         if not job.ledger.sent:  # a begun job that lacks them gets them when it finishes, so that a typo does not last
+            save_descriptions(tx, job.id, self._source, self._sinks)
+        if self._is_incremental and incremental.with_replace_dropped(job.sinks, self._sinks) != job.sinks:
+            tx.execute("UPDATE palm_jobs SET sinks = ? WHERE id = ?", [sinks, job.id])
             save_descriptions(tx, job.id, self._source, self._sinks)
         if inheritance is not None:
             inheritance.save(tx, job.id)
@@ -522,15 +546,11 @@ def _create_outbox_writer(shared: SharedState, job: JobInfo, index: int, sink: S
 
 
 def _has_iterator(source: Source) -> bool:
-    return any(isinstance(part, IterableSource) for part in _parts_of(source))
+    return any(isinstance(part, IterableSource) for part in parts_of(source))
 
 
 def _reads_files(source: Source) -> bool:
-    return any(isinstance(part, FileConnector) for part in _parts_of(source))
-
-
-def _parts_of(source: Source) -> list[Source]:
-    return list(source.sources.values()) if isinstance(source, Merge) else [source]
+    return any(isinstance(part, FileConnector) for part in parts_of(source))
 
 
 def _run_sender(

@@ -68,7 +68,8 @@ class RecordKind(IntEnum):
 
     FINISHED_FILES = -111
     """`(the source's index in its Merge, a file's name)`: `FinishedFile`. The name "/" lists the partition columns that
-    are text. A file that an earlier job has read has a zero byte and its full path as its name.
+    are text. A file that an earlier job has read has a zero byte and its full path as its name, and so has every file
+    of a source that is not incremental.
     """
 
     WAITING_EVENTS = -112
@@ -96,6 +97,12 @@ class RecordKind(IntEnum):
 
     EMPTY_INPUT = -122
     """`(0, "")`: for a source without rows, whether it was blank. See `empty_input.py`."""
+
+    INSERTED_RESULTS = -130
+    """`(checksum of the sink, an output's id)`: the ids of the results that a table is about to commit."""
+
+    KEY_SPELLINGS = -131
+    """`(the stage's index, hash of a key's identity)`: the key's JSON. `(the stage's index, "")`: flags."""
 
     AGENDA = -1000
     """Minus a timed stage's index. `(a time, an order)`: an `Entry`, or nothing for a timer. `(NO_TIMER, "")`:
@@ -131,13 +138,6 @@ class RunTotals(msgspec.Struct):
     retries: int = 0
 
 
-class InputFile(NamedTuple):
-    """A file that an incremental job has read. Older files sort first."""
-
-    written_at: float
-    name: str
-
-
 class IncrementalRuns(msgspec.Struct):
     """The counts so far, and the totals at the last two finishes. `finisher` is the claim that has finished last."""
 
@@ -146,18 +146,22 @@ class IncrementalRuns(msgspec.Struct):
     last: RunTotals = msgspec.field(default_factory=RunTotals)
     before_last: RunTotals = msgspec.field(default_factory=RunTotals)
     finisher: str = ""
-    oldest_input: InputFile | None = None
-    """The oldest file that has been read since the last finish."""
-    oldest_retriable: InputFile | None = None
-    """The same for all earlier runs since the job last had no failure that a retry could send again."""
 
 
 class FinishedFile(msgspec.Struct, array_like=True, gc=False):
-    """A finished file's size when it was read, and its size and version when it was last listed."""
+    """A file's size and checksum when it was read, and its details when it was last listed.
+
+    Releases up to 0.16.0 know only the first three fields. `failed_options` is the checksum of the source's options if
+    the file has rows, and none of them could be read.
+    """
 
     read_size: int | None
     size: int | None
     version: str
+    read_checksum: str = ""
+    checksum: str = ""
+    changed_at: float = 0
+    failed_options: str = ""
 
 
 # -- jobs -------------------------------------------------------------------------------------------------------------

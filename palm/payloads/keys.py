@@ -11,10 +11,13 @@ from typing import Any
 import msgspec
 
 from palm.core.reduction.keys import EncodedKey, Key, encoding_and_identity
+from palm.payloads.json_codec import encode_json
 from palm.payloads.pydantic.codec import is_model
 from palm.payloads.values import time_class
 
 _EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+_MAX_DIGITS = 1024
+"""A stream refuses a longer key, so `Decimal("1E+999999")` need not become an integer."""
 _PACKED = b"\xffpalm key\xff"
 """The prefix of a key that a Python child process returns. A worker in another language returns the bare bytes."""
 
@@ -28,6 +31,40 @@ def encode_key(encode: Callable[[Any], bytes], value: Any) -> Key:
         return EncodedKey(encoded, _identity(value))
     except TypeError:
         return EncodedKey(encoded, f"{type(value).__qualname__} {encoded.hex()}")
+
+
+def stream_identity(value: Any) -> bytes:
+    """Return bytes that are the same for the equal keys of a stream, or b"" if equal keys have the same JSON.
+
+    For a key that equals one with only integers as its numbers, as (1.0, "a") does, it is the JSON of that key. Any
+    other identity begins with "=".
+    """
+    try:
+        if _has_one_spelling(value):
+            return b""
+        if _has_one_spelling(whole := _with_integers(value)):
+            return encode_json(whole)
+        return b"=" + _identity(value).encode()
+    except TypeError:
+        return b""
+
+
+def _has_one_spelling(value: Any) -> bool:
+    if isinstance(value, tuple | list):
+        return all(map(_has_one_spelling, value))
+    if (standard := time_class(type(value))) is not None:
+        return standard.__name__ != "datetime" or getattr(value, "tzinfo", None) is None
+    return value is None or isinstance(value, str | bytes) or type(value) is int or type(value).__module__ == "uuid"
+
+
+def _with_integers(value: Any) -> Any:
+    if isinstance(value, tuple | list):
+        return list(map(_with_integers, value))
+    if not isinstance(value, int | float | Decimal):
+        return value
+    number = Decimal(value)
+    is_whole = number.is_finite() and number.adjusted() < _MAX_DIGITS and number == number.to_integral_value()
+    return int(number) if is_whole else value
 
 
 def _identity(value: Any) -> str:

@@ -195,6 +195,8 @@ class Reply(msgspec.Struct, gc=False):
     step_count: int = 0
     size_bytes: int = 0
     last_timer_us: int = -(2**63)
+    identities: dict[bytes, bytes] = {}
+    """In the answer to "classify", the `stream_identity` of each of the `keys` that has one."""
 
     @property
     def is_from_old_server(self) -> bool:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from palm import Client, ConnectorError, Files, Table
+from palm import Client, ConnectorError, Files, JobChanged, Table
 from palm.errors import BadRequest, ClientKilled, UnreadableRecord
 from palm.sim.user_code.effects import Effect, Kill
 from palm.testing import Simulation
@@ -172,12 +172,13 @@ class Nights:
             + [Table(job.writer)] * job.has_table,
             "headers": {"writer": job.writer} | ({"fixed": ""} if job.is_fixed else {}),
             "direct": job.direct,
+            "max_failures": None,
         }
 
     def run(self, job: Job, crashes: Sequence[Crash] = (), *, restarts: bool = True) -> None:
         """Run a job until it finishes or an input stops it. Without `restarts`, a crash of the client stops it too."""
         before = self.lake.files()
-        is_new, was_idle = job.earlier_paths is None, job.is_finished and not job.due
+        is_new = job.earlier_paths is None
         is_undisturbed = not crashes and (is_new or job.is_finished)
         if is_new:
             job.earlier_paths = set(before)
@@ -198,7 +199,7 @@ class Nights:
         self._check_finished(job, before, after)
         self._check_journal(job)
         if is_undisturbed:
-            self._check_log(job, records, before, after, touched, is_new=is_new, was_idle=was_idle)
+            self._check_log(job, records, before, after, touched, is_new=is_new)
 
     def check_refused(self, job: Job, reason: str) -> None:
         """A job that is refused changes neither the folder nor the journal."""
@@ -208,7 +209,7 @@ class Nights:
         assert before == (self.lake.paths(), [(info.name, info.source) for info in self.client.named_jobs.list()])
 
     def _run_to_end(self, job: Job, restarts: bool) -> bool:
-        is_blocked = self._is_blocked(job)
+        is_blocked, is_outdated = self._is_blocked(job), self._is_outdated(job)
         while True:
             try:
                 # The simulator's own `run` would hide the crash.
@@ -218,6 +219,11 @@ class Nights:
                 if restarts:
                     continue
                 return False
+            except JobChanged:
+                if not is_outdated:
+                    raise
+                is_outdated = False
+                reach("a finished job has other input")
             except ConnectorError as error:
                 if not is_blocked:
                     raise
@@ -226,6 +232,7 @@ class Nights:
                 reach("a file that cannot be read stops a job")
                 return False
             assert not is_blocked, "a job has finished without a file that it cannot read"
+            assert not is_outdated, "a row is missing, and the finished job does not say so"
             job.complete_runs.append(job.results.copy())
             return True
 
@@ -236,6 +243,11 @@ class Nights:
         if job.is_continued or job.has_finished_once and not job.incremental:
             return {}
         return {name: upload for name, upload in self.uploads.items() if name.startswith(f"{job.folder}/")}
+
+    def _is_outdated(self, job: Job) -> bool:
+        sizes = {name: upload.size for name, upload in self.uploads.items() if name.startswith(f"{job.folder}/")}
+        is_unchanged = sizes.items() <= {name: upload.size for name, upload in job.known.items()}.items()
+        return job.has_finished_once and not job.incremental and not is_unchanged
 
     def _is_blocked(self, job: Job) -> bool:
         return any(not upload.is_readable for upload in self._files_of(job).values())
@@ -387,13 +399,14 @@ class Nights:
         touched: list[str],
         *,
         is_new: bool,
-        was_idle: bool,
     ) -> None:
         """Check the warnings of a run that no fault has disturbed."""
         warnings = [record.getMessage() for record in records if record.levelno >= logging.WARNING]
         about_lake = [text for text in warnings if str(self.lake.root) in text]
         if not job.replace:
-            finds_other_jobs = is_new and not job.continues and bool(before.keys() - self.foreign_paths)
+            tokens = [info.token for info in self.client.named_jobs.list()]
+            unknown = [path for path in before.keys() - self.foreign_paths if not any(map(path.count, tokens))]
+            finds_other_jobs = is_new and not job.continues and bool(unknown)
             assert sum("has files of another job" in text for text in about_lake) == finds_other_jobs, warnings
             assert sum("replace=True" in text for text in about_lake) == (finds_other_jobs and not job.incremental)
         elif before and not after:
@@ -404,14 +417,10 @@ class Nights:
             has_failures = bool(job.continues.failed or job.continues.changes)
             assert sum("deleting that job" in text for text in warnings) == has_failures, warnings
         if job.incremental:
-            about_inputs = [text for text in warnings if "already existed" not in text]  # see the model of lakes
-            for name in job.known.keys() - job.changes.keys():
-                mentions = sum(posixpath.basename(name) in text for text in about_inputs)
-                assert mentions == (name in touched), (name, warnings)
+            for name in job.known:
+                assert not any(posixpath.basename(name) in text for text in warnings), (name, warnings)
             if touched:
                 reach("a file was rewritten at the same size")
-        elif was_idle:
-            assert any("incremental=True" in record.getMessage() for record in records), "no remedy is named"
 
     def _is_beside_new_file(self, path: str, job: Job) -> bool:
         folders = set(map(posixpath.dirname, job.published))

@@ -17,6 +17,7 @@ import pytest
 
 import palm
 from palm import Files, JobChanged, Merge
+from palm.connectors.files.source.checksums import ReadFile
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import infer_root, root_of
 from palm.connectors.files.storage.locations import FileInfo, Location
@@ -136,7 +137,7 @@ def test_earlier_job_that_cannot_be_continued_is_refused(jobs, sim):
     jobs.run("beside", "in2")
     jobs.run("keyed", route="totals.add")
     jobs.client.run("once", Files(jobs.folder / "in"), "rows.copy")
-    jobs.client.run("merged", Merge(n=Files(jobs.folder / "in", incremental=True)), "rows.copy")
+    jobs.client.run("merged", Merge(n=Files(jobs.folder / "in", incremental=True)), "rows.copy", max_failures=None)
     reasons = {
         "beside": "neither its root .*/in2/ nor the new root .*/in/ contains",
         "keyed": "keyed state",
@@ -238,7 +239,7 @@ def test_handover_takes_the_same_round_trips_for_any_number_of_files(letters, po
                 client.run(name, Files(tmp_path, incremental=True), "letters.echo")
             first, second = map(client.named_jobs.info, names)
             with journal.transaction() as tx:
-                FinishedFiles(first.id).add(tx, [FileInfo(f"{number}.txt", 1, 0) for number in range(count)])
+                FinishedFiles(first.id).add(tx, [ReadFile(FileInfo(f"{number}.txt", 1, 0)) for number in range(count)])
             continues, before = continues_of(Files(tmp_path, incremental=True, continues=first.name)), trips.count
             with journal.transaction() as tx:
                 inheritance = take_over(tx, "palm", continues, continues.find_root())
@@ -306,7 +307,7 @@ def test_result_of_another_type_is_advised_to_get_a_new_folder(jobs, route, dire
 
 
 @both_kinds
-def test_unreadable_rows_are_loaded_by_renaming_their_file_or_replacing_their_day(jobs, direct):
+def test_unreadable_rows_are_loaded_by_another_option_or_replacing_their_day(jobs, direct):
     def load(name, path, *, replace=False, **options):
         source = Files(jobs.folder / path, incremental=not replace, **options)
         lake = Files(jobs.folder / "out/{id}.jsonl", partition_by="day", replace=replace)
@@ -315,11 +316,10 @@ def test_unreadable_rows_are_loaded_by_renaming_their_file_or_replacing_their_da
 
     jobs.write("in/a.csv", "day,n\n30/11/2026,1\n30/11/2026,two\n")
     jobs.write("in/b.csv", "day,n\n01/12/2026,3\n")
-    assert [(error.count("rename the file"), "separate job" in error) for error in load("sales", "in")] == [
+    assert [(error.count("reads it again"), "separate job" in error) for error in load("sales", "in")] == [
         (1, True)
     ] * 2
 
-    (jobs.folder / "in/b.csv").rename(jobs.folder / "in/b-again.csv")
     load("sales", "in", date_format="%d/%m/%Y")
     jobs.write("corrected.csv", "day,n\n30/11/2026,1\n30/11/2026,2\n")
     load("correction", "corrected.csv", replace=True)
@@ -331,4 +331,4 @@ def test_unreadable_row_of_a_table_has_the_advice_and_a_changed_file_does_not(jo
     for numbers in (1, "}"), (1, 2, 3):
         jobs.put("in/a.jsonl", *numbers)
         run = jobs.run("first", route="rows.table", direct=direct)
-    assert ["rename the file" in str(failure.error) for failure in run.failures()] == [True, False]
+    assert ["reads it again" in str(failure.error) for failure in run.failures()] == [True, False]

@@ -140,7 +140,8 @@ def test_file_with_another_size_fails_once_for_each_change(nights):
     assert (nights.run().ledger.failed, nights.numbers()) == (2, [1, 3])
 
 
-def test_file_with_only_another_time_gives_one_warning(nights):
+def test_file_without_a_checksum_and_with_another_time_gives_one_warning(nights, monkeypatch):
+    monkeypatch.setattr("palm.connectors.files.source.recording_source.checksum_of", lambda location, file: "")
     nights.put("a.jsonl", 1)
     nights.run()
     os.utime(nights.put("a.jsonl", 7), (5, 5))
@@ -401,18 +402,8 @@ def test_source_that_hides_incremental_files_is_refused(nights):
 def test_turning_the_option_on_is_refused_with_the_remedy(nights):
     nights.put("a.jsonl", 1)
     nights.run(source=Files(nights.inbox))
-    with pytest.raises(JobChanged, match=r"use another name.* old output stays.*replace=True"):
+    with pytest.raises(JobChanged, match=r"use another name.* old output stays.*new folder"):
         nights.run()
-
-
-@pytest.mark.parametrize("direct", [False, True])
-def test_repeating_a_finished_job_says_that_nothing_was_read(nights, direct):
-    nights.sim.serve(Rows, name="direct", allow_files=[nights.sim.folder])
-    nights.put("a.jsonl", 1)
-    for _ in range(2):
-        nights.run("direct.copy", Files(nights.inbox), direct=direct)
-    [warning] = nights.warnings()
-    assert "nothing was read" in warning and "incremental=True" in warning
 
 
 class Counts(palm.MapReduceServer):
@@ -432,10 +423,11 @@ class Counts(palm.MapReduceServer):
 def test_repeating_a_finished_reduction_does_not_suggest_an_incremental_job(nights, direct, function):
     nights.sim.serve(Counts, name="counts", allow_files=[nights.sim.folder])
     nights.put("a.jsonl", 1)
-    for _ in range(2):
+    nights.run(f"counts.{function}", Files(nights.inbox), direct=direct)
+    nights.put("b.jsonl", 2)
+    with pytest.raises(JobChanged, match="b.jsonl .* use another name") as raised:
         nights.run(f"counts.{function}", Files(nights.inbox), direct=direct)
-    [warning] = [warning for warning in nights.warnings() if "nothing was read" in warning]
-    assert "use another name" in warning and "incremental" not in warning
+    assert "incremental" not in str(raised.value)
 
 
 def test_only_the_options_that_are_set_are_in_the_description():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from pathlib import Path
 
 import duckdb
@@ -13,13 +12,11 @@ import pyarrow.parquet
 import pytest
 
 from palm import Client, ConnectorError, Files, Merge, RegisteredServer
-from palm.connectors.files.sink import partition_listing
 from palm.connectors.files.sink.folder_layout import FolderLayout
 from palm.connectors.files.sink.type_conflicts import TypeCheck
 from palm.connectors.files.storage.locations import Location
 from palm.named_jobs.connector import JobContext
 from tests.connectors.lakes import open_lake
-from tests.connectors.test_failing_requests import running_store, s3  # noqa: F401  # fixtures
 from tests.manual import test_docs
 
 OTHER_FILE = "0a1b2c3d-400000000000.parquet"
@@ -59,22 +56,6 @@ def test_replacement_logs_its_partitions(lake, caplog):
     assert "nothing to replace for day=3 in" in caplog.text
 
 
-def test_incremental_job_warns_whenever_it_deletes_and_the_remedy_restores_the_rows(lake):
-    lake.upload("in/b.csv", [(3, 7)])
-    lake.run_nightly()
-    lake.remove("in/")
-    for day in 1, 2:
-        lake.upload(f"in/late-{day}.csv", [(day, 9)])
-        [warning] = lake.run_nightly("second", replace=True)
-        assert f"deleting other jobs' files from day={day} in {lake.root}/bronze" in warning
-
-    lake.upload("fix/all.csv", rows := [(1, 5), (1, 9), (2, 6), (2, 9)])
-    assert not lake.run("restore", "fix/all.csv", replace=True)
-    lake.upload("in/late-3.csv", [(3, 9)])
-    assert not lake.run_nightly("third", continues="second")
-    assert lake.rows() == Counter([*rows, (3, 7), (3, 9)])
-
-
 def test_files_of_a_continued_job_get_no_warning_even_after_its_deletion(lake):
     lake.run_nightly()
     lake.upload("in/b.csv", [(1, 7)])
@@ -84,22 +65,14 @@ def test_files_of_a_continued_job_get_no_warning_even_after_its_deletion(lake):
     assert not lake.run_nightly("third", continues="second")
 
 
-@pytest.mark.parametrize("replace", [False, True])
-def test_successor_reports_a_third_job_unless_it_was_a_correction(lake, replace):
-    lake.run_nightly()
-    lake.run("third", "in/*.csv", replace=replace)
-    lake.upload("in/b.csv", [(1, 7)])
-    warnings = lake.run_nightly("second", continues="nightly")
-    assert ["has files of another job" in warning for warning in warnings] == ([] if replace else [True])
-
-
 def test_incremental_job_is_not_advised_to_replace(lake):
     lake.run_nightly()
+    lake.client.named_jobs.delete("nightly")
     [warning] = lake.run_nightly("second")
     assert "has files of another job" in warning and "continues=" in warning and "replace" not in warning
 
 
-# -- replaced inputs and backfills -------------------------------------------------------------------------------------
+# -- replaced inputs --------------------------------------------------------------------------------------------------
 
 
 def test_inputs_that_were_only_removed_get_no_warning(lake):
@@ -168,32 +141,7 @@ def test_real_processes_warn_with_a_journal_in_postgresql(letters, postgres_url,
                 run("backfill", "*.jsonl", "bronze", replace=True)
             run("nightly", "*.jsonl", "bronze")
             run("silver", "bronze", "silver")
-    assert "which the job 'backfill' wrote" in caplog.text and "the job 'backfill' has replaced day=1" in caplog.text
-
-
-def test_retry_of_rows_that_a_backfill_has_loaded_is_reported(lake):
-    lake.run_nightly(headers={"broken": "yes"})
-    lake.run("backfill", "in/*.csv", replace=True)
-    lake.upload("in/b.csv", [(1, 7)])
-    assert not lake.run_nightly()
-    lake.client.named_jobs.retry("nightly")
-    [warning] = lake.run_nightly()
-    assert "day=1, day=2" in warning and "'a.csv'" in warning and lake.rows()[1, 5] == 2
-
-
-@in_a_bucket
-def test_backfill_is_reported_by_the_run_that_completes_a_failed_one(lake):
-    def fail_at_the_end(request):
-        if request.operation == "list" and ".palm" in request.name and lake.rows()[2, 7] == 2:
-            raise OSError("planted")
-
-    backfill_with_waiting_file(lake)
-    lake.store.on_request = fail_at_the_end
-    with pytest.raises(ConnectorError, match="planted"):
-        lake.run_nightly()
-    lake.store.on_request = lake.set_time
-    [warning] = lake.run_nightly()
-    assert "day=2" in warning and "'backfill'" in warning and "'b.csv'" in warning
+    assert "'backfill' has already written b.jsonl" in caplog.text and "'backfill' has replaced day=1" in caplog.text
 
 
 def test_two_nightly_jobs_with_their_own_inboxes_share_partitions_quietly(lake):
@@ -227,15 +175,14 @@ def test_type_conflict_is_reported_once_and_both_remedies_work(lake, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("file", "partition_by", "replace"),
-    [("{id}.parquet", None, False), ("{id}/rows.parquet", "day", False), ("{id}.parquet.gz", "day", True)],
+    ("file", "partition_by"), [("{id}.parquet", None), ("{id}/rows.parquet", "day"), ("{id}.parquet.gz", "day")]
 )
-def test_nightly_job_notices_that_a_rebuild_has_changed_a_type(lake, file, partition_by, replace):
+def test_nightly_job_notices_that_a_rebuild_has_changed_a_type(lake, file, partition_by):
     lake.file, lake.partition_by = file, partition_by
-    lake.run_nightly(function="whole", replace=replace)
+    lake.run_nightly(function="whole")
     assert not lake.run("rebuild", "in/*.csv", replace=True)
     lake.upload("in/b.csv", [(0, 7)])
-    [warning] = lake.run_nightly(function="whole", replace=replace)
+    [warning] = lake.run_nightly(function="whole")
     assert "'amount' is int64" in warning
 
 
@@ -285,29 +232,17 @@ def requests_of_checks(lake) -> list:
 @pytest.mark.parametrize("partition_by", ["day", None])
 def test_checks_take_a_few_requests_however_large_the_lake(lake, partition_by):
     lake.partition_by = partition_by
-    backfill_with_waiting_file(lake, [(2, 7), (9, 8)])
+    lake.run_nightly()
+    lake.upload("in/b.csv", [(2, 7), (9, 8)])
     content = next(iter(lake.contents("bronze/").values()))
     for number in range(12_000):
         partition = f"day={number // 2}/" if partition_by else ""
         lake.store.put(f"bronze/{partition}00000000-{400000000000 + number}.parquet", content)
-    [warning] = lake.run_nightly()
-    assert "'backfill'" in warning
+    assert not lake.run_nightly()
     assert len(requests_of_checks(lake)) <= 7
     assert len(lake.store.select("read", "bronze")) == 1
     lake.run_nightly()
     assert len(requests_of_checks(lake)) <= 1
-
-
-@in_a_bucket
-def test_only_a_run_after_a_replacement_lists_all_of_many_partitions(lake):
-    rows = [(day, 7) for day in range(10, 30)]
-    backfill_with_waiting_file(lake, rows)
-    lake.store.page_keys = 1
-    [warning] = lake.run_nightly()
-    assert warning.count("day=") == len(rows)
-    lake.upload("in/c.csv", rows)
-    assert not lake.run_nightly()
-    assert [each.name for each in requests_of_checks(lake)].count("bronze/day=") == partition_listing.MAX_LISTINGS
 
 
 @in_a_bucket
@@ -318,16 +253,7 @@ def test_denied_request_of_a_check_is_no_error(lake, denied):
             raise PermissionError("denied")
 
     backfill_with_waiting_file(lake)
+    lake.upload("in/c.csv", [(2, 8)])
     lake.store.on_request = deny
     lake.run_nightly()
     assert lake.store.select(denied, "bronze/day") and lake.last_run.ledger.delivered == 3
-
-
-def test_s3fs_lists_the_jobs_of_some_partitions_in_one_request(s3):  # noqa: F811  # the fixture
-    location = s3.files("out [1]/{id}.parquet")._locate(is_output=True)
-    for name in "a", "b c%2F", "d", "é":
-        s3.put(f"out [1]/name={name}/{OTHER_FILE}", b"rows")
-    requests, wanted = [], {"name=b c%2F/", "name=é/"}
-    s3.refusal = requests.append
-    files = list(partition_listing.list_other_jobs(location, FolderLayout(location, ["name"]), wanted, (), False))
-    assert {file.partition for file in files if file.written_at} == wanted and len(requests) == 1

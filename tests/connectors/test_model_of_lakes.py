@@ -23,8 +23,8 @@ class History:
         self.lake, self.rng, self.numbers = lake, rng, count()
         self.loaded: list[Row] = []
         self.waiting: list[Row] = []
-        self.replaced_days: set[int | str] = set()
-        """The days that have been replaced while a file was waiting for the nightly job."""
+        self.has_backfilled_input = False
+        """Whether a backfill has loaded a file that the nightly job has yet to skip."""
 
     def arrive(self) -> None:
         rows = [(day, next(self.numbers)) for day in self.rng.sample(DAYS, self.rng.randint(1, 2))]
@@ -33,14 +33,12 @@ class History:
 
     def run_nightly(self) -> None:
         warnings = self.lake.run_nightly()
-        # Limit in docs/file-jobs.md: "PALM compares only the time of the run's oldest input, so it also warns if the
-        # other job has read something else."
-        may_warn = any(day in self.replaced_days for day, _ in self.waiting)
         self.loaded += self.waiting
-        self.waiting, self.replaced_days = [], set()
-        if self.judge("bronze", Counter(self.loaded), warnings, may_warn=may_warn):
-            reach("the rows of a backfill were repeated")
-            self.backfill()
+        assert self.lake.rows() == Counter(self.loaded)
+        assert all("skipping input" in text for text in warnings) and bool(warnings) == self.has_backfilled_input
+        if warnings:
+            reach("the files of a backfill were skipped")
+        self.waiting, self.has_backfilled_input = [], False
 
     def run_silver(self) -> None:
         expected = self.lake.rows()
@@ -50,39 +48,32 @@ class History:
         assert self.lake.rows("silver") == expected
 
     def backfill(self) -> None:
+        self.has_backfilled_input |= bool(self.waiting)
         self.replace("in/*.csv", "bronze")
         assert self.lake.rows() == Counter(self.loaded + self.waiting)
-        if self.waiting:
-            self.replaced_days.update(DAYS)
 
     def correct(self) -> None:
+        if self.has_backfilled_input:
+            self.run_nightly()
         days = [self.rng.choice(self.loaded)[0]] if self.lake.partition_by else DAYS
         self.lake.upload("fix/day.csv", [row for row in self.loaded if row[0] in days])
         self.replace("fix/day.csv", "bronze")
-        if self.waiting:
-            self.replaced_days.update(days)
-
-    def hand_over_with_replace(self) -> None:
-        self.lake.remove("in/")
-        self.arrive()
-        warnings = self.lake.run_nightly("successor", replace=True)
-        if self.judge("bronze", Counter(self.loaded + self.waiting), warnings):
-            reach("a late row deleted a day")
 
     def replace(self, source: str, folder: str) -> None:
         lake, name = self.lake, f"job-{next(self.numbers)}"
         nightly_is_direct, lake.direct = lake.direct, self.rng.random() < 0.5
         assert lake.run(name, source, folder, replace=True) == []
         lake.direct = nightly_is_direct
-        if self.rng.random() < 0.4:
+        # Limit in docs/file-jobs.md: "The journal forgets the files of a job that is deleted"
+        if self.rng.random() < 0.4 and not self.has_backfilled_input:
             lake.client.named_jobs.delete(name)
         lake.sim.run(1)
 
-    def judge(self, folder: str, expected: Counter[Row], warnings: list[str], *, may_warn: bool = False) -> list:
+    def judge(self, folder: str, expected: Counter[Row], warnings: list[str]) -> list:
         """Return the days that are wrong, each of which a warning must name."""
         found = self.lake.rows(folder)
         wrong_days = sorted({day for day, _ in (found - expected) + (expected - found)})
-        assert wrong_days or may_warn or not warnings
+        assert wrong_days or not warnings
         words = " ".join(warnings).replace(",", " ").split()
         for day in wrong_days:
             assert f"{self.lake.root}/bronze" in words
@@ -90,7 +81,7 @@ class History:
         return wrong_days
 
 
-@pytest.mark.reaches("the rows of a backfill were repeated", "a correction counted twice", "a late row deleted a day")
+@pytest.mark.reaches("the files of a backfill were skipped", "a correction counted twice")
 @random_examples(12)
 def test_each_run_is_right_and_quiet_or_warns_with_a_remedy_that_works(seed):
     rng = Random(seed)
@@ -102,5 +93,5 @@ def test_each_run_is_right_and_quiet_or_warns_with_a_remedy_that_works(seed):
         history = History(lake, rng)
         nightly_steps = [history.arrive, history.run_nightly, history.run_silver]
         steps = rng.choices([*nightly_steps, history.arrive, history.backfill, history.correct], k=7)
-        for step in [*nightly_steps, *steps, *nightly_steps, history.hand_over_with_replace]:
+        for step in [*nightly_steps, *steps, *nightly_steps]:
             step()

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import pyarrow.parquet
 import pytest
 
-from palm import AsyncClient, Client, ConnectorError, Files, JobTakenOver, JournalError, Kafka
+from palm import AsyncClient, Client, ConnectorError, Files, JobChanged, JobTakenOver, JournalError, Kafka
 from palm.errors import BadRequest
 from palm.lab.mutation import mutant, prepend, replace_result
 from palm.sim.user_code.effects import Effect, Pause
@@ -61,7 +61,7 @@ class Options(NamedTuple):
         return "-".join(name if value is True else value for name, value in self._asdict().items() if value) or "plain"
 
 
-ALL_OPTIONS = [Options(*flags) for flags in product([True, False], repeat=4)]
+ALL_OPTIONS = [Options(*flags) for flags in product([True, False], repeat=4) if not all(flags[:2])]
 SHIPPED_OPTIONS = [options._replace(direct="shipped") for options in ALL_OPTIONS if options.direct]
 
 
@@ -149,7 +149,7 @@ class Operator:
         if self.job.earlier_paths is None:
             return
         name = f"nightly-{next(self.numbers)}"
-        if self.rng.random() < 0.5:
+        if self.rng.random() < 0.5 or not self.job.replace:  # otherwise the same files would be refused or skipped
             self.nights.client.named_jobs.delete(name := self.job.name)
         self.job = self.new_nightly_job(name)
         reach("a fresh start")
@@ -242,6 +242,7 @@ def play(options: Options, seed: int) -> None:
     "a file has changed its size since it was read",
     "a file was rewritten at the same size",
     "a file vanishes",
+    "a finished job has other input",
     "failed rows are retried",
     "a fresh start",
     "a job with failed rows replaces files",
@@ -433,7 +434,7 @@ def play_usual_nights(sim: Simulation, options: Options, crashes: list[Crash]) -
 
 _KILLS = [(options, victim) for options in ALL_OPTIONS for victim in ["client", *["worker"] * options.direct]]
 _KILLS += [(options, "client") for options in SHIPPED_OPTIONS]
-_KILLS_IN_CI = [(Options(True, True, True, direct), "client") for direct in (False, True)]
+_KILLS_IN_CI = [(Options(True, False, True, direct), "client") for direct in (False, True)]
 
 
 @pytest.mark.parametrize(("options", "victim"), sampled(_KILLS, _KILLS_IN_CI), ids=str)
@@ -450,8 +451,7 @@ def play_with_frozen_client(sim: Simulation, direct: bool, step: int) -> bool:
     """Returns whether the first night had so many steps."""
     nights = Nights(sim, "flat", ".parquet", ["name"], row_s=0.001)
     nights.upload("in/m.csv", sold(range(4), [0, 2]))
-    nights.run(nights.new_job("old", "in", incremental=False, replace=False, direct=False))
-    nightly = nights.new_job("nightly", "in", incremental=True, replace=True, direct=direct)
+    nightly = nights.new_job("nightly", "in", incremental=True, replace=False, direct=direct)
     frozen_client, steps = sim.async_client(name="frozen"), []
 
     def freeze(effect: Effect, phase: str) -> Pause | None:
@@ -577,10 +577,10 @@ def test_replacing_is_refused_for_a_source_that_never_ends(letters: Cluster, tmp
 
 @pytest.mark.parametrize("option", ["incremental", "replace"])
 def test_model_fails_if_an_option_is_ignored(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then a finished job ignores new files, or a new job repeats the old rows."""
+    """Then a finished job refuses the new files, or a new job the old ones."""
     monkeypatch.setattr("tests.connectors.nights.Files", lambda path, **given: Files(path, **given | {option: False}))
     options = Options(option == "incremental", option == "replace", is_partitioned=False, direct=False)
-    with pytest.raises(AssertionError, match="a row is missing|a file of an earlier job is left"), simulation(1) as sim:
+    with pytest.raises((JobChanged, BadRequest), match="is new|has already written"), simulation(1) as sim:
         play_usual_nights(sim, options, [])
 
 
@@ -650,4 +650,4 @@ def test_model_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(function, "__code__", code)
     with pytest.raises(AssertionError, match=symptom):
         for seed in range(40):
-            play(Options(incremental=True, replace=True, is_partitioned=seed % 2 == 0, direct=False), seed)
+            play(Options(seed % 4 < 2, seed % 4 >= 2, is_partitioned=seed % 2 == 0, direct=False), seed)

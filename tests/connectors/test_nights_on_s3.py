@@ -88,18 +88,20 @@ class Bucket:
 
 @pytest.mark.parametrize("kind", ["ordinary", "direct"])
 def test_nightly_load_with_kills_and_a_corrected_partition(real, running_store, kind, tmp_path) -> None:  # noqa: F811  # the fixture
-    bucket, nightly = Bucket(real, running_store, kind, tmp_path), ("nightly", "in", "--incremental", "--replace")
+    bucket, nightly = Bucket(real, running_store, kind, tmp_path), ("nightly", "in", "--incremental")
+    reload = "reload", "in", "--replace"
     bucket.upload("in/m.csv", Order(1, TEA, SOLD), Order(2, SLASH, SOLD), Order(3, PERCENT, SOLD))
     bucket.run("old", "in")
     running_store.put(FOREIGN, b"a user's own file")
     old = [("old", 1, "tea"), ("old", 2, "../x"), ("old", 3, "%20")]
-    loaded = [("nightly", id, name) for _, id, name in old]
+    loaded = [("reload", id, name) for _, id, name in old]
 
-    bucket.run_until("PUT", *nightly)
+    bucket.run_until("PUT", *reload)
     assert set(old) <= set(bucket.rows())
-    bucket.run_until("DELETE", *nightly)
+    bucket.run_until("DELETE", *reload)
     assert set(loaded) <= set(bucket.rows())
-    bucket.run(*nightly)
+    bucket.run(*reload)
+    assert "skipping input" in bucket.run(*nightly)
     assert bucket.rows() == loaded
 
     bucket.upload("fix/tea.csv", Order(4, TEA, SOLD))

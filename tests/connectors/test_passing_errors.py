@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from random import Random
 
 import psycopg
 import pytest
 
 from palm import Client, ConnectorError, JournalError, Table
 from palm.core.backoff import Backoff
-from palm.journal.sqlstates import is_passing
+from palm.journal.sqlstates import is_about_value, is_passing
 from tests.connectors import typed_rows
 from tests.support.cluster import cluster, wait_until
 
@@ -38,6 +40,35 @@ def database(postgres_url):
 @pytest.mark.parametrize("sqlstate", ["40002", "53100", "53400", "55000", "54011", "42P01", "23505", "28P01", ""])
 def test_lasting_error_is_not_passing(sqlstate):
     assert not is_passing(sqlstate)
+
+
+@pytest.mark.parametrize("source_file", ["varsup.c", "multixact.c", "async.c", "md.c"])
+def test_limit_of_the_server_is_not_about_a_value_in_any_language(source_file):
+    assert not is_about_value("54000", "Datenbank nimmt keine Befehle an", source_file, is_raised_by_trigger=False)
+
+
+@pytest.mark.parametrize("is_in_journal", [True, False])
+def test_outage_stops_the_job_and_fails_no_row(is_in_journal, endpoint, database, postgres_url, tmp_path):
+    """Only the value that is too large for the index fails, although a wraparound has the same code."""
+    outages = ["54000", "25006", "XX001", "53400"]
+    trigger = FAIL_ONCE.replace("the row does not exist", "database is not accepting commands")
+    database.execute(trigger.format(table="rows", codes=", ".join(map(repr, outages))))
+    database.execute("CREATE SEQUENCE used_up")
+    database.execute("ALTER TABLE rows ADD name text UNIQUE, ADD number int DEFAULT nextval('used_up')")
+    rows = [{"id": 1, "name": "a"}, {"id": 2, "name": Random(1).randbytes(4000).hex()}]
+    with Client(endpoint, journal=postgres_url if is_in_journal else f"{tmp_path}/journal.db") as client:
+        run = partial(client.run, "job", rows, "rows.mapping", into=Table("rows", url=postgres_url))
+        for _ in outages:
+            with pytest.raises((ConnectorError, JournalError), match="not accepting commands"):
+                run()
+        database.execute("ALTER SEQUENCE used_up MAXVALUE 100; SELECT setval('used_up', 100)")
+        with pytest.raises((ConnectorError, JournalError), match="reached maximum value"):
+            run()
+        assert client.named_jobs.info("job").ledger.failed == 0
+        database.execute("ALTER SEQUENCE used_up NO MAXVALUE")
+        run(max_failures=1)
+        assert [failure.sequence for failure in client.named_jobs.failures("job")] == [1]
+    assert database.execute("SELECT id FROM rows").fetchall() == [(1,)]
 
 
 @pytest.mark.parametrize("place", ["another database", "the journal's database", "the journal's record of the row"])

@@ -21,6 +21,7 @@ import pytest
 import palm
 from palm import Client, ConnectorError, Query, Table
 from palm.connectors.sql.column_mapping import for_postgres
+from palm.connectors.sql.inserted_results import InsertedResults
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output
@@ -105,15 +106,43 @@ def test_a_repeated_write_changes_nothing_but_another_job_adds_rows(db: Database
     assert db("SELECT n FROM sales") == [(1,)] * 4
 
 
-@pytest.mark.parametrize("key", [None, "Name"])
-def test_a_result_replaces_the_row_with_its_key(db: Database, key: str | None) -> None:
-    if key is None:
-        db("CREATE TABLE totals (name TEXT PRIMARY KEY, total INTEGER)")
+def test_a_result_replaces_the_row_with_its_key(db: Database) -> None:
     for _ in range(2):
-        write(Table("totals", url=db.url, key=key), {"name": "a", "total": 1}, ["b", 2], {"NAME": "a", "total": 3})
+        write(Table("totals", url=db.url, key="Name"), {"name": "a", "total": 1}, ["b", 2], {"NAME": "a", "total": 3})
     assert sorted(db("SELECT name, total FROM totals")) == [("a", 3), ("b", 2)]
     with pytest.raises(ResultRejected, match="no value for 'name'"):
-        write(Table("totals", url=db.url, key=key), {"name": None, "total": 1})
+        write(Table("totals", url=db.url, key="Name"), {"name": None, "total": 1})
+
+
+def test_without_a_key_a_taken_primary_key_fails_its_row(db: Database, writer: Client) -> None:
+    db("CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER)")
+    db("INSERT INTO t VALUES (1, 999), (2, 20)")
+    rows = [{"id": id, "n": 10 * id} for id in (0, 1, 2, 3, 3)]
+    run = writer.run("job", rows, "letters.echo", into=Table("t", url=db.url), max_failures=None)
+    assert [one.payload for one in run.failures()] == rows[1:4]
+    assert sorted(db("SELECT * FROM t")) == [(0, 0), (1, 999), (2, 20), (3, 30)]
+
+
+@pytest.mark.parametrize("has_notes", [True, False])
+def test_repeated_insert_fails_only_the_rows_whose_key_was_taken(db: Database, client: Client, has_notes: bool) -> None:
+    """The job stops after the table's commit. Release 0.16.0 has left no notes, so equal values must decide."""
+
+    class Crashing(Table):
+        def write(self, output: Output) -> None:
+            super().write(output)
+            if has_notes:
+                db("UPDATE t SET n = 5 WHERE id = 0")
+            raise RuntimeError("crash")
+
+    db("CREATE TABLE t (id INTEGER PRIMARY KEY, n NUMERIC(5, 1), doc JSON)")
+    db("INSERT INTO t VALUES (1, 999, NULL)")
+    rows = [{"id": id, "n": id, "doc": {"a": 1}} for id in range(3)]
+    run = partial(client.run, "job", rows, "letters.echo", max_failures=None)
+    with mock.patch.object(InsertedResults, "save", InsertedResults.save if has_notes else lambda *_: None):
+        with pytest.raises(RuntimeError, match="crash"):
+            run(into=Crashing("t", url=db.url))
+    assert [one.sequence for one in run(into=Table("t", url=db.url)).failures()] == [1]
+    assert sorted(db("SELECT id, n FROM t")) == [(0, 5 * has_notes), (1, 999), (2, 2)]
 
 
 def test_a_table_without_a_key_stops_the_job_until_it_has_one(db: Database, client: Client) -> None:
@@ -297,14 +326,14 @@ def test_a_value_that_its_column_would_change_is_rejected_with_the_name(db: Data
     if db.is_postgres:
         db("ALTER TABLE t ADD COLUMN r REAL, ADD COLUMN took INTERVAL")
         for exact in 0.1, 0.1 + 0.2, 0.10000000149011612, 99999.99, 2**24, 2**40, 1.2345679e8, 3e38, 0, "NaN":
-            write(Table("t", url=db.url), {"id": 1, "r": exact})
+            write(Table("t", url=db.url, key="id"), {"id": 1, "r": exact})
         bad += [("r", 2**24 + 1), ("r", 140000.01), ("r", 1 / 3), ("r", "0.123456789"), ("r", 1e39)]
         bad += [("n", "one"), ("price", 1.234), ("price", 1e9), ("day", "2024-01-02T03:04:05")]
         bad += [("at", "2024-01-02T03:04:05+02:00"), ("at", "2024-01-02T03:04:05.123456789"), ("took", "PT0.9999999S")]
     for column, value in bad:
         with pytest.raises(ResultRejected, match=f"column '{column}'"):
             write(Table("t", url=db.url), {"id": 1, column: value})
-    write(Table("t", url=db.url), {"id": 1, "price": 0.1 + 0.2, "day": "2024-01-02", "at": "2024-01-02T03:04:05Z"})
+    write(Table("t", url=db.url), {"id": 2, "price": 0.1 + 0.2, "day": "2024-01-02", "at": "2024-01-02T03:04:05Z"})
 
 
 def test_a_time_column_drops_no_zone_and_an_interval_column_rounds_nothing(postgres_url: str) -> None:
@@ -329,7 +358,7 @@ def test_a_time_column_drops_no_zone_and_an_interval_column_rounds_nothing(postg
         "interval day": ["PT25H"],
         "interval year to month": ["P1D"],
     }
-    db, table = Database(postgres_url), Table("t", url=postgres_url)
+    db, table = Database(postgres_url), Table("t", url=postgres_url, key="id")
     columns = ", ".join(f'"{name}" {name}' for name in accepted | rejected)
     db(f"CREATE TABLE t (id INT PRIMARY KEY, {columns})")
     write(table, *({"id": 1, name: value} for name, values in accepted.items() for value in values))
@@ -364,7 +393,7 @@ def test_the_types_of_a_source_outlive_the_run_that_read_it(simulated: Client, s
     source("CREATE TABLE t AS SELECT 1 AS id, x'00ff' AS data")
     target("CREATE TABLE t (id, data CHECK (false), palm_id UNIQUE)")
     job = partial(simulated.run, "job", Query("SELECT * FROM t", url=source.url), "letters.echo")
-    assert job(into=Table("t", url=target.url)).ledger.failed == 1
+    assert job(into=Table("t", url=target.url), max_failures=1).ledger.failed == 1
     target("DROP TABLE t")
     simulated.named_jobs.retry("job")
     job(into=Table("t", url=target.url))

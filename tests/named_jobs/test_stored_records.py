@@ -41,8 +41,8 @@ def test_released_kinds_keep_their_numbers():
         (Entry(1, b"o", b"k", "id", b"p", sequence=2), [1, b"o", b"k", "id", b"p", plain(NO_RECORD), 2, None, None]),
         (OffsetRange(Offset(1, 2), Offset(3, 4)), [[1, 2], [3, 4]]),
         (ReductionHistory(None), {"earlier_keys": None, "kept": [], "failed_messages": [], "counted": []}),
-        (FinishedFile(1, 2, "v"), [1, 2, "v"]),
-        (IncrementalRuns(), RELEASED_RUNS | {"oldest_input": None, "oldest_retriable": None}),
+        (FinishedFile(1, 2, "v"), [1, 2, "v", "", "", 0, ""]),
+        (IncrementalRuns(), RELEASED_RUNS),
     ],
 )
 def test_record_has_its_stored_format(record, stored):
@@ -50,4 +50,7 @@ def test_record_has_its_stored_format(record, stored):
 
 
 def test_runs_of_an_earlier_release_can_be_read():
-    assert msgspec.convert(RELEASED_RUNS, IncrementalRuns) == IncrementalRuns()
+    assert (
+        msgspec.convert(RELEASED_RUNS | {"oldest_input": [1.0, "a"], "oldest_retriable": None}, IncrementalRuns)
+        == IncrementalRuns()
+    )

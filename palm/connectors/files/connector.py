@@ -15,7 +15,11 @@ from palm.connectors.files.source.blank_files import are_blank
 from palm.connectors.files.source.column_options import check_column_options, warn_of_unused_types
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
+from palm.connectors.files.source.finished_files import FindRepeated
 from palm.connectors.files.source.incremental_source import IncrementalSource
+from palm.connectors.files.source.input_checks import find_changed_input, find_repeated_input, find_skipped_input
+from palm.connectors.files.source.recording_source import RecordingSource
+from palm.connectors.files.source.repeated_input import Folder, ReadJournal
 from palm.connectors.files.source.table_warning import warn_of_tables
 from palm.connectors.files.storage.concurrency import BackgroundCall
 from palm.connectors.files.storage.locations import (
@@ -30,7 +34,17 @@ from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError, ResultRejected
 from palm.moved import current_files_state
 from palm.named_jobs.azure_containers import container_in, without_container
-from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink, SourceJournal
+from palm.named_jobs.connector import (
+    Batch,
+    FileChange,
+    FileConnector,
+    InputCheck,
+    JobContext,
+    Output,
+    RepeatedFiles,
+    Sink,
+    SourceJournal,
+)
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import Field
 
@@ -84,7 +98,7 @@ class Files(FileConnector):
         continues: The name of a finished incremental job whose files this one does not read again. Use it with
             `incremental=True` to change a job's route, glob or sinks. The earlier job then reads no more files.
         replace: Whether a sink with `{id}` deletes the files that earlier jobs have written to its folder, once this
-            job has finished.
+            job has finished. It cannot be used with an incremental source.
         partition_by: The column or columns by which a sink with `{id}` divides its rows among folders such as
             `day=2026-12-30`.
 
@@ -257,6 +271,13 @@ class Files(FileConnector):
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{without_secrets(self._url)} cannot be read: {error_text(error)}") from error
 
+    def _palm_find_repeated(self, check: InputCheck) -> list[RepeatedFiles]:
+        return find_repeated_input(FilesInternals(self)._list_files, _added_folders(check.sinks), check)
+
+    def _palm_find_changed(self, check: InputCheck) -> list[FileChange]:
+        sink_urls = [without_secrets(sink._url) for sink in check.sinks if isinstance(sink, Files)]
+        return find_changed_input(FilesInternals(self)._list_files, sink_urls, check)
+
     def _locate(self, *, is_output: bool) -> Location:
         try:
             return Location(self._url, self._storage_options, is_output=is_output)
@@ -334,6 +355,10 @@ class FilesInternals:
         """Return the location and the files of an open source. Raises BadRequest if a sink would overwrite one."""
         return self._check_listing(*self._list_files())
 
+    def find_skipped(self, location: Location, job: int, read: ReadJournal) -> FindRepeated:
+        """Return the function that finds the files which an open incremental source must skip."""
+        return partial(find_skipped_input, location, _added_folders(self._files._sinks), job, read)
+
     def start_listing(self, sinks: Sequence[Files]) -> Callable[[], tuple[Location, list[FileInfo]]]:
         """Begin to list a bucket while the sinks are being opened. Call the result instead of `list_input`."""
         if not is_bucket_url(self.url) or self._may_change_on_opening(sinks):
@@ -369,13 +394,24 @@ class FilesInternals:
 
 def _open_source(files: Files) -> FileSource:
     internals, hinted_fields = FilesInternals(files), cache(files._hinted_fields)
-    if not files._palm_is_incremental:
-        location, listing = internals.list_input()
-        return FileSource(location, files._options, files._types, hinted_fields, listing)
-    if files._palm_journal is None:
+    journal = files._palm_journal
+    if journal is None and files._palm_is_incremental:
         raise BadRequest(f"{files} cannot be inside another source: pass it to run() or Merge, or subclass Files")
     location, listing = internals.list_input()
-    return IncrementalSource(location, files._options, files._types, hinted_fields, listing, files._palm_journal)
+    arguments = location, files._options, files._types, hinted_fields, listing
+    if journal is None:
+        return FileSource(*arguments)
+    if not files._palm_is_incremental:
+        return RecordingSource(*arguments, journal)
+    return IncrementalSource(*arguments, journal, internals.find_skipped(location, journal.job, journal.read))
+
+
+def _added_folders(sinks: Sequence[Sink]) -> list[Folder]:
+    return [
+        Folder(without_secrets(sink._url), partial(sink._locate, is_output=True))
+        for sink in sinks
+        if isinstance(sink, Files) and not sink.is_one_file and not sink.replaces_folder
+    ]
 
 
 def _needs_own_records(sink: Files, sinks: Sequence[Sink]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from functools import cache
+from functools import cache, partial
 from typing import Collection, NamedTuple, Sequence
 
 from palm.connectors.row_order import Cells
@@ -68,6 +68,34 @@ class RowWriter:
         else:
             self._write_together(plans, rows)
 
+    def insert(self, rows: list[Cells], *, inserted: Collection[int], may_be_stored: bool) -> None:
+        """Insert rows, and change none that exist. A taken key raises, except for the rows at the indexes `inserted`.
+
+        With `may_be_stored`, a row is also left out if the table has one with the same values.
+        """
+        plan_for = cache(partial(self._plan_insert, may_be_stored=may_be_stored))
+        self._write_together([plan_for(tuple(row), index in inserted) for index, row in enumerate(rows)], rows)
+
+    def _plan_insert(self, names: Sequence[str], is_inserted: bool, *, may_be_stored: bool) -> _Plan:
+        insert_into, marks = self._insert_parts(names)
+        if is_inserted:
+            return _Plan(_Template(f"{insert_into} VALUES ({marks}) {self._conflict_clause([])}", names))
+        if not may_be_stored:
+            return _Plan(_Template(f"{insert_into} VALUES ({marks})", names))
+        same_row = f"SELECT 1 FROM {self._table} WHERE {' AND '.join(map(self._has_value, names))}"
+        return _Plan(_Template(f"{insert_into} SELECT {marks} WHERE NOT EXISTS ({same_row})", [*names, *names]))
+
+    def _has_value(self, name: str) -> str:
+        if self._schema.dialect == "sqlite":
+            return f"{quoted(name)} IS ?"
+        value = f"CAST(? AS {self._schema.columns[name].type})"
+        if name in self._key:
+            return f"{quoted(name)} = {value}"
+        return f"{quoted(name)}::text IS NOT DISTINCT FROM {value}::text"  # some types, such as json, have no `=`
+
+    def _insert_parts(self, names: Sequence[str]) -> tuple[str, str]:
+        return f"INSERT INTO {self._table} ({', '.join(map(quoted, names))})", ", ".join("?" * len(names))
+
     def _write_alone(self, plan: _Plan, row: Cells) -> None:
         try:
             has_row = self._tx.execute(*plan.statement.bind(row))
@@ -109,8 +137,7 @@ class RowWriter:
         identities = [name for name in names if self._schema.columns[name].is_identity]
         unchanged = {*self._key, *kept, *identities} if self.updates_rows else set(names)
         changed = [name for name in names if name not in unchanged]
-        insert_into = f"INSERT INTO {self._table} ({', '.join(map(quoted, names))})"
-        marks = ", ".join("?" * len(names))
+        insert_into, marks = self._insert_parts(names)
         on_conflict = self._conflict_clause(changed)
         upsert = _Template(f"{insert_into} VALUES ({marks}) {on_conflict}", names)
         if not self.updates_rows:

@@ -17,6 +17,7 @@ from typing import Any, Callable, Iterator, Sequence
 
 from palm.connectors.row_order import Cells, RowOrder
 from palm.connectors.sql.database import UserDatabase, column_names, database_error_text, name_problem
+from palm.connectors.sql.inserted_results import InsertedResults
 from palm.connectors.sql.row_writer import RowWriter
 from palm.connectors.sql.stored_keys import StoredKeys
 from palm.connectors.sql.table_rows import TableRows
@@ -45,9 +46,10 @@ class Table(Connector):
     the first results, using the column types of the source and of the function's type hints.
 
     If the table is in the journal's database, rows are written in the journal's own transaction, so each result is
-    written exactly once. A table in another database is written by an upsert, so that a repeated write changes nothing.
-    The upsert matches rows on the `key` columns. Without `key`, it matches on a unique text column named `palm_id`,
-    which PALM fills. If the table has no such column, it matches on the primary key.
+    written exactly once. In another database, a write that is repeated after a crash changes nothing. For that, the
+    table needs `key`, a primary key that the results contain, or a unique text column `palm_id`, which PALM fills.
+
+    Without `key`, no existing row is ever changed. A result whose primary key is taken fails.
 
     Args:
         name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
@@ -131,23 +133,25 @@ class Table(Connector):
 
     def write_in(self, tx: Transaction, output: Output) -> None:
         """Internal: insert a batch of results as part of the journal's transaction."""
-        order = self._insert(tx, output, journal_tx=tx)
+        order, _ = self._insert(tx, output, journal_tx=tx)
         order.save(tx)
 
     def write(self, output: Output) -> None:
-        """Internal: upsert a batch of results into a table outside the journal's database."""
+        """Internal: write a batch of results to a table outside the journal's database."""
         writer = self._writer
         assert writer is not None and self._job is not None, "write_in writes to the journal's database"
         with self._translating_errors(), self._tracing_violations(writer), writer.transaction(exclusive=True) as tx:
-            order = self._insert(tx, output, journal_tx=None)
+            order, inserted = self._insert(tx, output, journal_tx=None)
             # The rows are locked now, so a process that takes the job over after this check writes after this one.
             if self._job.check_owner is not None:
-                with self._job.journal.transaction(read_only=True) as journal_tx:
+                with self._job.journal.transaction(read_only=inserted is None) as journal_tx:
                     self._job.check_owner(journal_tx)
+                    if inserted is not None:
+                        inserted.save(journal_tx)
         order.save(None)  # if the process dies first, the job repeats this output before it writes another
 
     def replaces_by_key(self, results: Sequence[bytes]) -> bool:
-        """Internal: return whether rows are upserted by `key` or by the primary key."""
+        """Internal: return whether a second row for a key would replace the first, or be rejected because of it."""
         assert self._job is not None, "open() must be called first"
         if self._key or self._database is None or self.is_in(self._job.journal):
             return bool(self._key)
@@ -180,8 +184,10 @@ class Table(Connector):
                     trace_deferred_violation(tx, [self], error)
             raise
 
-    def _insert(self, tx: Transaction, output: Output, *, journal_tx: Transaction | None) -> RowOrder:
-        """Write the rows, and return their order, which the caller must save."""
+    def _insert(
+        self, tx: Transaction, output: Output, *, journal_tx: Transaction | None
+    ) -> tuple[RowOrder, InsertedResults | None]:
+        """Write the rows, and return the records that the caller must save."""
         assert self._job is not None, "open() must be called first"
         self._sent_rows = None
         is_postgres = self._dialect == "postgresql"
@@ -197,6 +203,12 @@ class Table(Connector):
         if is_postgres:
             self._sent_rows = writer.sent
         order = RowOrder(self._job, self.describe())
+        if writer.updates_rows and not self._key:  # `key` is the primary key
+            inserted = InsertedResults(self._job, self.describe(), output)
+            # Releases up to 0.16.0 have left no note of the write that they were making when they stopped.
+            is_repeating = self._job.is_repeating is not None and self._job.is_repeating()
+            writer.insert(cells, inserted=inserted.find(), may_be_stored=is_repeating)
+            return order, inserted
         sequences = output.ranks or output.sequences
 
         def write_in_order(stored_keys: dict[int, Any]) -> None:
@@ -206,7 +218,7 @@ class Table(Connector):
             order.add_spellings(_write_with_stored_keys(tx, schema, key, cells, write_in_order))
         else:
             writer.write([(row, ()) for row in cells])
-        return order
+        return order, None
 
     def _fit_to_table(self, job: JobContext, output: Output, schema: TableSchema, *, needs_id: bool) -> TableRows:
         """Decode the results as rows, and create or widen the table for them."""

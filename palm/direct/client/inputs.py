@@ -9,8 +9,9 @@ from typing import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from palm.connectors.files.source.checksums import ReadFile
 from palm.connectors.files.source.empty_listing import check_empty_listing
-from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, FinishedFiles
+from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, Comparison, FindRepeated, FinishedFiles
 from palm.connectors.files.source.partitions import Partitions
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text, split_compression
 from palm.direct.splits import FileRange, InputSplit, has_version, version_of
@@ -41,7 +42,7 @@ class InputChange:
     warnings: list[str] = field(default_factory=list)
     failures: list[ChangedFile] = field(default_factory=list)
     given_up: list[FileInfo] = field(default_factory=list)
-    records: dict[bytes, bytes] = field(default_factory=dict)
+    records: dict[bytes, bytes | None] = field(default_factory=dict)
 
 
 class InputFiles:
@@ -81,8 +82,16 @@ class InputFiles:
 
     # -- listings -----------------------------------------------------------------------------------------------------
 
-    def begin_run(self, listing: list[FileInfo], pending: Pending, *, accepts_new_files: bool) -> InputChange:
-        """Compare the job's files with the listing at the start of a run.
+    def begin_run(
+        self,
+        listing: list[FileInfo],
+        pending: Pending,
+        options: str,
+        find_repeated: FindRepeated,
+        *,
+        accepts_new_files: bool,
+    ) -> InputChange:
+        """Compare the job's files with the listing at the start of a run. See also `FinishedFiles.compare`.
 
         Raises JobChanged if the job cannot continue, and ConnectorError if the path is probably wrong.
         """
@@ -90,7 +99,13 @@ class InputFiles:
         if not listing:
             self._check_empty_listing(pending)
         if self._finished is not None:
-            listing = self._without_finished(self._finished, listing, pending, change)
+            comparison = self._finished.compare(
+                listing,
+                self._location,
+                options,
+                lambda files: find_repeated([file for file in files if os.fsencode(file.name) not in pending]),
+            )
+            listing = self._without_finished(comparison, pending, change)
         self._listed = _by_name(listing)
         new_names = [name for name in self._listed if not self._is_known(name)]
         for file in self.files:
@@ -122,7 +137,7 @@ class InputFiles:
             file = self._files[name]
             if name in listed:
                 self._listed[name] = listed[name]
-            elif self._finished is None and not _has_begun(ranges):
+            elif self._finished is None and not has_begun(ranges):
                 raise self._changed(file, "was removed", "restore it, or run the job again to continue without it")
             else:
                 self._listed.pop(name, None)
@@ -164,7 +179,7 @@ class InputFiles:
         if info is not None and has_version(info, file.version):
             return
         change.dropped.add(file.name)
-        if _has_begun(ranges):
+        if has_begun(ranges):
             self._give_up(file, info, change)
         elif info is None:
             self.forget([file.name])
@@ -211,10 +226,7 @@ class InputFiles:
 
     # -- incremental jobs ---------------------------------------------------------------------------------------------
 
-    def _without_finished(
-        self, finished: FinishedFiles, listing: list[FileInfo], pending: Pending, change: InputChange
-    ) -> list[FileInfo]:
-        comparison = finished.compare(listing, self._location.url)
+    def _without_finished(self, comparison: Comparison, pending: Pending, change: InputChange) -> list[FileInfo]:
         change.failures += comparison.changed
         change.warnings += comparison.warnings
         change.records = comparison.records
@@ -224,25 +236,20 @@ class InputFiles:
             self._files = {last.name: replace(last, version="")}
         return comparison.new
 
-    def infos_of(self, names: Collection[bytes]) -> list[FileInfo]:
-        return [self._listed[name] for name in names]
+    def info_of(self, name: bytes) -> FileInfo:
+        return self._listed[name]
 
     def write_change(self, change: InputChange, tx: Transaction) -> None:
         if self._finished is not None:
             self._finished.save(tx, change.records)
-            self._finished.add(tx, change.given_up)
-
-    def write_progress(self, finished_files: list[FileInfo], rows: int, tx: Transaction) -> None:
-        """Record an answer's rows, and the files whose last rows it has."""
-        if self._finished is not None:
-            self._finished.add(tx, finished_files, rows)
+            self._finished.add(tx, list(map(ReadFile, change.given_up)))
 
 
 def _by_name(listing: list[FileInfo]) -> dict[bytes, FileInfo]:
     return {os.fsencode(info.name): info for info in listing}
 
 
-def _has_begun(ranges: Sequence[FileRange]) -> bool:
+def has_begun(ranges: Sequence[FileRange]) -> bool:
     """Whether any row of a file is missing from its pending ranges."""
     next_line: int | None = 0
     for file_range in sorted(ranges, key=lambda file_range: file_range.start.line):

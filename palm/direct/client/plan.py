@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
+from palm.connectors.files.source.checksums import options_checksum
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import root_of
 from palm.connectors.files.source.replaced_inputs import warn_of_replaced_inputs
@@ -23,7 +24,8 @@ from palm.core.reduction.tables import PARTITIONS
 from palm.core.text.printable import encodable
 from palm.direct.client import sizing
 from palm.direct.client.failures import EndedRows
-from palm.direct.client.inputs import InputChange, InputFiles
+from palm.direct.client.inputs import InputChange, InputFiles, has_begun
+from palm.direct.client.read_files import ReadFiles
 from palm.direct.messages import Answer, FailedRow
 from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable
 from palm.named_jobs.incremental import with_reload_advice
@@ -102,15 +104,22 @@ class Plan:
         for split in self.splits.values():
             self._range_counts.update(file_range.name for file_range in split.ranges)
 
-        finished = None
+        finished = FinishedFiles(context.id, root=root_of(location))
         if source.is_incremental:
-            finished = FinishedFiles(context.id, root=root_of(location))
             context.read(finished.load)
             warn_of_replaced_inputs(location, listing, finished, context.read, context.traits.types.warnings)
-        self.inputs = InputFiles(location, _decode(stored, DirectRecord.FILES, list[FileRange]).get(b"", []), finished)
+        files = _decode(stored, DirectRecord.FILES, list[FileRange]).get(b"", [])
+        self.inputs = InputFiles(location, files, finished if source.is_incremental else None)
+        pending, options = self._pending_ranges(), options_checksum(source.read_options)
+        begun = [name for name, ranges in pending.items() if has_begun(ranges)]
+        self._read_files = ReadFiles(location, finished, options, begun, is_incremental=source.is_incremental)
+        find_repeated = source.find_skipped(location, context.id, context.read)
         # Once the tables of a map-reduce are being merged, no row can join them.
-        change = self.inputs.begin_run(listing, self._pending_ranges(), accepts_new_files=not self.is_merging)
-        self._apply(change)
+        self._apply(
+            self.inputs.begin_run(listing, pending, options, find_repeated, accepts_new_files=not self.is_merging)
+        )
+        unfinished = list(map(self.inputs.info_of, self._pending_ranges()))
+        self._read_files.start_checksums(unfinished, lambda: self._threads.is_stopping)
 
     @property
     def share_done(self) -> float:
@@ -200,8 +209,10 @@ class Plan:
         records = [_Record(DirectRecord.TABLE, table.id.encode(), pack(table)) for table in answer.tables]
         if self._context.is_incremental:
             answer = replace(answer, failures=list(map(_with_advice, answer.failures)))
+        split = self.splits[key]
+        files = {file_range.name: self.inputs.info_of(file_range.name) for file_range in split.ranges}
+        self._read_files.on_answer(split.ranges, files, answer)
         with self._threads.changed:
-            split = self.splits[key]
             ended = self._end_rows(answer, has_keys=bool(split.partitions))
             if answer.bundled_rows:
                 self.bundled_rows += answer.bundled_rows
@@ -213,9 +224,9 @@ class Plan:
                 records.append(_Record(DirectRecord.UNPUBLISHED, key, pack(answer.files)))
             self._remove_split(key, records)
             keys = self._add_splits(rest, records)
-            finished = [file_range.name for file_range in split.ranges if not self._range_counts[file_range.name]]
+            finished = {name for name in files if not self._range_counts[name]}
             rows = ended.delivered + len(ended.failed_rows) + answer.bundled_rows
-            self._save(records, ended.write, partial(self.inputs.write_progress, self.inputs.infos_of(finished), rows))
+            self._save(records, ended.write, self._read_files.to_write(files, finished, rows))
         return keys
 
     def forget_published(self, keys: Sequence[bytes]) -> None:

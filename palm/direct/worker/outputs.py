@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import chain, islice
+from types import NoneType
 from typing import Any, Iterator, NamedTuple, Sequence
 
 import msgspec
@@ -100,6 +101,9 @@ class Outputs:
         if not self._answer.delivered:
             self._answer.leading_failures = len(self._answer.failures)
         classes = classes_of(outcomes)
+        readable = self._answer.readable_files = self._answer.readable_files or set()
+        if not classes <= {Unreadable, NoneType}:
+            readable.add(rows.range.number)
         if classes <= SUCCESS_CLASSES:
             block = _Succeeded(rows, range(len(outcomes)), outcomes)
         else:

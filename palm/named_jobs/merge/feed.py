@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
-from palm.named_jobs.connector import JobContext, RecordBatch, Source
+from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
@@ -73,10 +73,11 @@ class Feed:
         self._merged_types = job.types
         self._merged_journal = job.source_journal
         self._writes: list[Callable[[Transaction], None]] = []
-        """The writes that an incremental source wants to have committed with the batch that is ready."""
+        """The writes that a source of files wants to have committed with the batch that is ready."""
         own_journal = None
-        if job.source_journal is not None and is_incremental(source):
+        if job.source_journal is not None and (is_incremental(source) or isinstance(source, FileConnector)):
             own_journal = job.source_journal._replace(commit_with_batch=self._writes.append, source_index=index)
+        if is_incremental(source):
             start = start._replace(is_finished=False)  # it may have new records in every run
 
         self.name = name

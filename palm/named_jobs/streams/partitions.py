@@ -66,6 +66,7 @@ class _Batch:
     """If all ids are numbered, the prefix from which the server can derive them."""
     has_one_record: bool = False
     request_budget_ns: int | None = None
+    identities: dict[bytes, bytes] = field(default_factory=dict)
 
 
 def old_server_error(stage: Stage) -> BadRequest:
@@ -86,13 +87,15 @@ class PartitionedSender:
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
 
-    def classify(self, events: Events, indexes: Indexes, patience_s: float) -> None:
+    def classify(self, events: Events, indexes: Indexes, patience_s: float) -> dict[bytes, bytes]:
         """Ask the server for the keys and times of the events at `indexes`. After `patience_s`, the remaining events
-        are left without a key.
+        are left without a key. Returns `Reply.identities`.
         """
         size = len(indexes) // self._partition_count("classify", len(indexes)) + 1
         groups = [indexes[first : first + size] for first in range(0, len(indexes), size)]
-        self._run(_Batch("classify", events), groups, patience_s)
+        batch = _Batch("classify", events)
+        self._run(batch, groups, patience_s)
+        return batch.identities
 
     def apply(
         self,
@@ -262,6 +265,7 @@ class _Partition:
             put(batch.results, self.sent, reply.results)
         else:
             put(batch.events.keys, self.sent, reply.keys)
+            batch.identities |= reply.identities
             put(batch.events.times_us, self.sent, reply.times_us)
         self._next += reply.answered
         self.took_ns = reply.took_ns

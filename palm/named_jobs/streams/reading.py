@@ -15,12 +15,12 @@ from palm.core.route import Route
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.errors import BadRequest, PalmError
 from palm.named_jobs.records import unpack, unpack_error
+from palm.named_jobs.streams.key_spellings import KeySpellings
 from palm.named_jobs.streams.set_aside import IS_POSTPONED
 from palm.named_jobs.streams.stages import NO_WINDOW
 from palm.named_jobs.streams.tables import BEFORE_ALL, TIMED_STATE, TIMERS, StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.payloads.codecs import BadPayload, codec_of
-from palm.payloads.json_codec import encode_json
 from palm.ports.journal import Journal, Row, Transaction, timed_transaction
 
 PAGE_ROWS = 1000
@@ -89,10 +89,11 @@ class StreamState:
         Raises:
             palm.errors.BadRequest: The stage is unknown or ambiguous, or the state does not have the type `returns`.
         """
-        state_keys = [(end, encode_json(key)) for end in (0, TIMED_STATE)]
         with self._transaction(read_only=True) as tx:
-            table = self._table(tx, stage)
-            stored = {} if table is None else table.load(tx, state_keys)
+            if (index := self._index_of(tx, stage, "keyed")) is None:
+                return None
+            spelling = KeySpellings(self._job, index, tx).of(key)
+            stored = StateTable(self._job, index).load(tx, [(end, spelling) for end in (0, TIMED_STATE)])
         return next(
             (_decode_state(end, state, returns) for (end, _), state in stored.items() if state is not None), None
         )

@@ -47,6 +47,7 @@ from palm.named_jobs.streams.events import (
     where,
 )
 from palm.named_jobs.streams.horizon import Horizon
+from palm.named_jobs.streams.key_spellings import KeySpellings
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable, Write, write_of
 from palm.named_jobs.streams.watermarks import (
@@ -608,6 +609,8 @@ class _StatefulServer:
         # Like a timeout, a deadline applies to a request, and its expiry would make the other events run again.
         sends_singly = description.applies_singly or job.has_deadline
         self._sender = PartitionedSender(job.route[index], self._send, sends_singly=sends_singly)
+        self._spellings = KeySpellings(job.id, index, job.queries)
+        self._spellings_lock = threading.Lock()
         self._states: States = {}
         """The states of the previous batch, whose commit may still be in progress."""
 
@@ -632,7 +635,20 @@ class _StatefulServer:
         for index, form in zip(indexes, events.forms_at(indexes), strict=False):
             events.payloads[index] = convert(events.payloads[index], StringForm(form), self._takes)
             events.forms[index] = StringForm.OTHER  # an event that is classified again must not be converted again
-        self._sender.classify(events, indexes, patience_s)
+        identities = self._sender.classify(events, indexes, patience_s)
+        with self._spellings_lock:  # the next batch is classified on another thread
+            self._unify_keys(events, indexes, identities)
+
+    def _unify_keys(self, events: Events, indexes: Indexes, identities: dict[bytes, bytes]) -> None:
+        keys = pick(events.keys, indexes)
+        if self._spellings.is_cache_full:
+            self._job.flush()
+            self._spellings.clear_cache()
+        changes, records = self._spellings.choose(filter(None, keys), identities)
+        if changes:
+            put(events.keys, indexes, list(map(changes.get, keys, keys)))
+        if records:  # queued before any state under these keys
+            self._job.outcome_queue.record(Progress(write=partial(self._spellings.save, records)))
 
     def apply(
         self,

@@ -36,6 +36,7 @@ from palm.payloads.codecs import (
 )
 from palm.payloads.declared import StringForm
 from palm.payloads.json_codec import encode_json
+from palm.payloads.keys import stream_identity
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import (
     decoder_and_encoder,
@@ -215,8 +216,8 @@ class _KeyedStage:
         self.description = Description(form_of(event, codec_name), form_of(result, codec_name))
 
     def classifier(self, call: _Call) -> Handler:
-        events, keys, key_of = call.request.events, call.reply.keys, self._key
-        return lambda index: keys.append(key_of(events[index]))
+        events, keys, identities, key_of = call.request.events, call.reply.keys, call.reply.identities, self._key
+        return lambda index: keys.append(key_of(events[index], identities))
 
     def updater(self, call: _Call) -> Handler:
         begin, store = self._steps(call)
@@ -329,7 +330,7 @@ class _WindowedStage:
 
 def _classify(key_of: Function, time_of: Function, decode: Function, call: _Call, index: int) -> None:
     event = call.request.events[index]
-    key, time_us = key_of(event), _microseconds(time_of(decode(event)))
+    key, time_us = key_of(event, call.reply.identities), _microseconds(time_of(decode(event)))
     call.reply.keys.append(key)
     call.reply.times_us.append(time_us)
 
@@ -389,12 +390,13 @@ def _hook_decoder(hook: Function, name: str, event_hint: Any, codec_name: CodecN
     return decoder_and_encoder(hint, name, codec_name)[0]
 
 
-def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], bytes]:
+def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName | None) -> Function:
+    """Return a function that gives an event's key as JSON, and adds it to `Reply.identities` if necessary."""
     if hook is None:
-        return lambda event: b"null"
+        return lambda event, identities: b"null"
     decode, encode = _hook_decoder(hook, "key", event_hint, codec_name), msgspec.json.Encoder().encode
 
-    def key_of(event: bytes) -> bytes:
+    def key_of(event: bytes, identities: dict[bytes, bytes]) -> bytes:
         key = hook(decode(event))
         is_plain = type(key) is str or type(key) is int
         try:
@@ -406,6 +408,8 @@ def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName 
         if len(encoded) > MAX_KEY_BYTES:
             text = f"has a key of {len(encoded)} bytes, over the limit of {MAX_KEY_BYTES}: use a hash of it"
             raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
+        if not is_plain and encoded not in identities and (identity := stream_identity(key)):
+            identities[encoded] = identity
         return encoded
 
     return key_of

@@ -7,14 +7,12 @@ import logging
 import os
 from contextlib import suppress
 from functools import cache, cached_property
-from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.formats.csv_format import column_names
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.job_files import OLD_FILES_KEY
 from palm.connectors.files.read_options import Format
-from palm.connectors.files.sink.backfills import BackfillCheck
 from palm.connectors.files.sink.folder_layout import FolderLayout
 from palm.connectors.files.sink.partitioning import (
     NULL_FOLDER,
@@ -30,7 +28,7 @@ from palm.connectors.files.storage.first_readable import AllArchived, read_first
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
 from palm.connectors.files.storage.many_files import remove_all, remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
-from palm.named_jobs.connector import JobContext, Output
+from palm.named_jobs.connector import FileConnector, JobContext, Output
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
@@ -63,11 +61,15 @@ class RecordFolder:
         self._columns = options.partition_by
         self._layout = FolderLayout(location, options.partition_by)
         self._partitioner = Partitioner(options.partition_by, location, format) if options.partition_by else None
-        self._replacement = Replacement(location, self._layout, scratch, job) if options.replace else None
-        self._partition_count = PartitionCount(location.url)
         self._is_incremental = is_incremental(job.source)
+        # Such a job may still have staged files, so it stages those of one more run.
+        self._has_dropped_replace = (
+            self._is_incremental and not options.replace and bool(self._state.get(OLD_FILES_KEY))
+        )
+        is_staging = options.replace or self._has_dropped_replace
+        self._replacement = Replacement(location, self._layout, scratch, job) if is_staging else None
+        self._partition_count = PartitionCount(location.url)
         self._own_tokens = job.earlier_tokens | {job.token}
-        self._backfills = BackfillCheck(location, self._layout, job) if self._is_incremental else None
         self._type_check: TypeCheck | None = None
         self._inherited_floats: Schema | None = None
         self._early_listing: BackgroundCall[list[str]] | None = None
@@ -86,7 +88,7 @@ class RecordFolder:
             from palm.connectors.files.sink.earlier_floats import inherit_floats  # imports pyarrow
 
             self._inherited_floats = inherit_floats(self._job, self._location.url)
-        if self._replacement is not None:
+        if self._replacement is not None and not self._has_dropped_replace:
             self._replacement.open()
         elif must_look:
             self._warn_of_other_jobs()
@@ -97,13 +99,13 @@ class RecordFolder:
             if self._state.get(_HAS_LOOKED) is None:
                 self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
             remove_directory(self._location, self._scratch)
+        elif self._has_dropped_replace:
+            self._replacement.finish_without_deleting()
         elif published := self._replacement.finish(self._match_schema):
             self._warn_of_later_jobs()
             # The files have got the types of the old ones, but other jobs may have written since the first run.
             if self._is_incremental and self._format == "parquet":
                 self._open_type_check().compare_file(max(published, key=os.path.basename))
-        if self._backfills is not None:
-            self._backfills.finish()
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -193,8 +195,6 @@ class RecordFolder:
         remove_all(self._location, names)
 
     def _note_partitions(self, partitions: Sequence[str]) -> None:
-        if self._backfills is not None:
-            self._backfills.add(partitions)
         for partition in partitions:
             if self._format == "parquet" and NULL_FOLDER in partition:
                 self._warn_of_missing_values(partition)
@@ -322,25 +322,24 @@ class RecordFolder:
         return None
 
     def _warn_of_other_jobs(self) -> None:
-        if not self._expects_only_corrections():
-            self._report_other_job()
+        self._report_other_job()
         self._state.save({_HAS_LOOKED: b"1"})
 
-    def _expects_only_corrections(self) -> bool:
-        """Whether the job continues another in this folder, and all other jobs since that one had `replace=True`."""
-        earlier = self._job.earlier_tokens
-        if not earlier:
-            return False
-        writers = self._state.find_other_jobs(_HAS_LOOKED)
-        since_earlier = set(dropwhile(lambda token: token not in earlier, writers))
-        return bool(since_earlier) and since_earlier <= earlier.union(self._state.find_other_jobs(OLD_FILES_KEY))
+    def _load_harmless_tokens(self) -> frozenset[str]:
+        """Return the jobs whose rows this one cannot repeat unnoticed: see `source/repeated_input.py`."""
+        if not isinstance(self._job.source, FileConnector):
+            return self._own_tokens
+        with self._job.journal.transaction(read_only=True) as tx:
+            rows = tx.execute("SELECT token FROM palm_jobs WHERE source LIKE ?", ["%Files(%"])
+        return self._own_tokens.union(token for (token,) in rows)
 
     def _report_other_job(self) -> None:
-        layout = self._layout
+        layout, harmless_tokens = self._layout, self._load_harmless_tokens()
         with suppress(Exception):  # every filesystem has its own exceptions, and credentials may allow only writing
-            if name := self._find_replaceable():
+            if name := self._find_replaceable(harmless_tokens):
                 _LOG.warning(
-                    "%s has files of another job, such as %r, and readers of the folder will get their rows too: %s",
+                    "%s has files of another job, such as %r, whose input PALM cannot compare with this job's, and "
+                    "readers of the folder will get their rows too: %s",
                     layout.folder_url,
                     name,
                     self._choose_remedy("a job with replace=True would delete them"),
@@ -358,7 +357,7 @@ class RecordFolder:
         if self._state.get(_HAS_LOOKED) is not None:
             return
         with suppress(OSError):
-            if name := self._find_replaceable():
+            if name := self._find_replaceable(self._own_tokens):
                 _LOG.warning(
                     "%s keeps files that another job has written since this one first started, such as %r, and "
                     "readers of the folder will get their rows too: %s",
@@ -373,12 +372,12 @@ class RecordFolder:
             return "to take over from another job, start with continues=, and to rebuild, use a new job in a new folder"
         return for_single_run
 
-    def _find_replaceable(self) -> str | None:
+    def _find_replaceable(self, skipped_tokens: frozenset[str]) -> str | None:
         """Return a file of another job that has this sink's shape, in a partition that this job has written."""
         layout, token = self._layout, self._job.token
         if not self._columns:
-            return layout.find_other_job(self._own_tokens)
+            return layout.find_other_job(skipped_tokens)
         names = list(layout.list_job_files())
         written = {layout.partition_of(name) for name in names if token in name}
-        others = (name for name in names if layout.token_of(name) not in self._own_tokens)
+        others = (name for name in names if layout.token_of(name) not in skipped_tokens)
         return next((name for name in others if layout.partition_of(name) in written), None)

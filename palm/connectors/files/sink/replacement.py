@@ -22,7 +22,7 @@ from palm.connectors.files.sink.replacement_state import ReplacementState, diges
 from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.files.storage.many_files import find_missing, remove_all, remove_empty_directories, rename_all
-from palm.errors import ConnectorError
+from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs import empty_input
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.failure_limit import FailureLimit
@@ -101,6 +101,8 @@ class Replacement:
             self._limit.has_withheld = True
             return [] if self._limit.is_reducing else self._publish_new_partitions(staged, match_schema)
 
+        if is_incremental(self._job.source) and len(find_missing(self._location, replaced)) < len(replaced):
+            raise self._incremental_error(replaced)
         match_schema(self._find_unpublished(staged), kept)
         if not staged:
             log.warning("emptying %s, because the job has no results", self._location.url)
@@ -108,6 +110,14 @@ class Replacement:
         self._run_plan(replaced)
         self._remove_scratch()
         return list(staged.values())
+
+    def finish_without_deleting(self) -> None:
+        """Publish the staged files of an incremental job that has dropped `replace`, and end the replacement."""
+        self._find_unpublished(self.staged_files())
+        self._state.save_plan([])
+        self._run_plan([])
+        self._remove_scratch()
+        self._state.forget_old_files()
 
     # -- planning -----------------------------------------------------------------------------------------------------
 
@@ -176,6 +186,8 @@ class Replacement:
 
     def _resume_plan(self) -> None:
         replaced = self._state.load_plan()
+        if replaced and is_incremental(self._job.source) and not find_missing(self._location, replaced):
+            raise self._incremental_error(replaced)  # release 0.16.0 has made the plan, but has deleted nothing yet
         if replaced is not None:
             self._run_plan(replaced)
 
@@ -199,12 +211,6 @@ class Replacement:
             progress_log.info("job %r: replacing %s (old files: %d)", job.name, partitions, len(replaced))
         if added := written - emptied:
             progress_log.info("job %r: nothing to replace for %s", job.name, describe_partitions(folder, added))
-        if emptied and is_incremental(job.source):
-            job.warnings.warn_always(
-                f"deleting other jobs' files from {describe_partitions(folder, emptied, len(emptied))}, although this "
-                "incremental job reads only new files: if rows are missing now, load all their input in a separate job "
-                f"that replaces them. To only add rows, start a job with continues={job.name!r} and without replace"
-            )
 
     def _check_published(self, finals: Sequence[str], replaced: Sequence[str]) -> None:
         """Raise ConnectorError if a file that an earlier run should have published has been lost."""
@@ -224,6 +230,13 @@ class Replacement:
 
     def _list_scratch(self) -> list[str]:
         return [f"{self._scratch}/{name}" for name in self._location.names_in(self._scratch)]
+
+    def _incremental_error(self, replaced: Sequence[str]) -> BadRequest:
+        partitions = describe_partitions(self._layout.folder_url, map(self._layout.partition_of, replaced))
+        return BadRequest(
+            f"replace=True would delete other jobs' rows from {partitions}, although the incremental job "
+            f"{self._job.name!r} reads only new files: run it again without replace, and it adds its rows"
+        )
 
     def _lost_error(self, names: Sequence[str]) -> ConnectorError:
         remedy = "in a new folder" if is_incremental(self._job.source) else "with replace=True"

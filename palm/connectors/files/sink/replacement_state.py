@@ -38,6 +38,9 @@ class ReplacementState:
     def save_old_files(self, names: Iterable[str]) -> None:
         self._state.save({OLD_FILES_KEY: _pack(names)})
 
+    def forget_old_files(self) -> None:
+        self._state.save({OLD_FILES_KEY: None})
+
     def load_staged(self) -> dict[str, str]:
         """Return the final name of each staged file, by its hidden name."""
         staged = {}

@@ -6,7 +6,7 @@ import zlib
 from typing import Mapping
 
 from palm.named_jobs.connector import JobContext
-from palm.named_jobs.job_records import JobRecords, has_key_sql
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.stored_records import RecordKind
 from palm.ports.journal import Transaction
 
@@ -27,14 +27,6 @@ class SinkState:
         """Return the records whose keys are `prefix` followed by ASCII text, in the order of their keys."""
         with self._job.journal.transaction(read_only=True) as tx:
             return self._records.starting_with(tx, self._sink, prefix)
-
-    def find_other_jobs(self, key: bytes, *, active_since: float = 0) -> list[str]:
-        """Return the tokens of other jobs that have this record for this path and have run since then, oldest first."""
-        with self._job.journal.transaction(read_only=True) as tx:
-            has_record = has_key_sql(RecordKind.FOLDER, self._sink)
-            query = f"SELECT token FROM palm_jobs WHERE id <> ? AND updated_at >= ? AND {has_record} ORDER BY id"
-            rows = tx.execute(query, [self._job.id, active_since, key])
-        return [token for (token,) in rows]
 
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Change records atomically. None deletes one. Raises JobTakenOver if this process has lost the job."""

@@ -45,7 +45,7 @@ should not wait long for its first batch.
 BATCH_BYTES = 4 << 20
 """A batch of records ends as soon as its total size reaches this limit."""
 
-_NO_MORE_FILES = "last"
+NO_MORE_FILES = "last"
 _WITH_CONVENTIONS = " c"
 """The end of a position's version, unless release 0.16.0 has begun the file. See `Conventions`."""
 
@@ -57,7 +57,7 @@ class Position(msgspec.Struct):
         version: The file's size, modification time and ETag, and a hash of the parsing options. If `version` is
             unchanged, the file offset in `mark` is still valid.
         checksum: The CRC-32 of the records that have been read from the file.
-        mark: The reader's offset. At the end of a file, it is `_NO_MORE_FILES` or None.
+        mark: The reader's offset. At the end of a file, it is `NO_MORE_FILES` or None.
         earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
         listed_at: The newest modification time among the files when they were listed.
     """
@@ -229,7 +229,7 @@ class FileSource:
 
     def _position(self) -> Any:
         if self._current.is_at_end or self._reader is None:
-            self._current.mark = _NO_MORE_FILES if self._next_file == len(self._files) else None
+            self._current.mark = NO_MORE_FILES if self._next_file == len(self._files) else None
         else:
             self._current.mark = self._reader.tell()
         return msgspec.structs.asdict(self._current)
@@ -238,7 +238,7 @@ class FileSource:
         if self._next_file == len(self._files):
             return False
         file, current = self._files[self._next_file], self._current
-        current.earlier_checksum = _files_checksum(
+        current.earlier_checksum = files_checksum(
             self._files[current.earlier_files : self._next_file], current.earlier_checksum
         )
         current.earlier_files = self._next_file
@@ -303,7 +303,7 @@ class FileSource:
         self._files, self._unused_listing = files, None
         saved = self._load_position(position)
         if not files:
-            self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == _NO_MORE_FILES)
+            self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == NO_MORE_FILES)
         self._partitions = Partitions([file.name for file in files])
         earlier = [file for file in files if file.name < saved.file]
         self._check_earlier(earlier, saved)
@@ -313,7 +313,7 @@ class FileSource:
             saved,
             is_at_end=True,
             earlier_files=len(earlier),
-            earlier_checksum=_files_checksum(earlier),
+            earlier_checksum=files_checksum(earlier),
             listed_at=listed_at,
         )
         if self._next_file < len(files) and files[self._next_file].name == saved.file:
@@ -335,7 +335,7 @@ class FileSource:
         check_empty_listing(self._location, saved.file, is_new=is_new, progress=progress)
 
     def _check_earlier(self, earlier: list[FileInfo], saved: Position) -> None:
-        if _files_checksum(earlier) == saved.earlier_checksum:
+        if files_checksum(earlier) == saved.earlier_checksum:
             return
         newer = [file.name for file in earlier if file.changed_at > saved.listed_at]
         if newer or len(earlier) >= saved.earlier_files:  # otherwise, finished files were only removed
@@ -391,7 +391,7 @@ def content_version(file: FileInfo) -> str:
     return f"{file.size} {file.changed_at}{file.etag}"
 
 
-def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:
+def files_checksum(files: list[FileInfo], checksum: int = 0) -> int:
     for file in files:
         checksum = zlib.crc32(ascii((file.name, file.size)).encode(), checksum)
     return checksum

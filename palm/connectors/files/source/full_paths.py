@@ -17,6 +17,10 @@ def root_of(location: Location) -> str:
     return filesystem + _as_directory(path)
 
 
+def full_path_of(url: str) -> str:
+    return "".join(_split(url))
+
+
 def infer_root(url: str, names: Sequence[str]) -> str:
     """Return the root that a source had when it listed these names.
 
