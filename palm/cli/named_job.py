@@ -39,7 +39,7 @@ _FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OP
 _SINK_OPTIONS = ("replace", "partition_by")
 _NIGHTLY_OPTIONS = ("incremental", "continues", *_SINK_OPTIONS)
 _RUN_OPTIONS = ("direct", "shipped", "standby", "max_failures")
-_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", *_RUN_OPTIONS)
+_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", "spreadsheet", *_RUN_OPTIONS)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -131,6 +131,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument("--decimal", metavar="CHAR", help="decimal separator in CSV files (default: detected)")
     group.add_argument("--date-format", metavar="FORMAT", help="strptime format of CSV dates (default: detected)")
+    group.add_argument(
+        "--spreadsheet",
+        action=argparse.BooleanOptionalAction,
+        help="escape every CSV cell that begins like a formula, or none; --in is read by the same rule (default: "
+        "escape the cells that a spreadsheet would execute)",
+    )
     group.add_argument("--query", metavar="SQL", help="read the rows of a query whose first column is unique")
     group.add_argument("--table", metavar="NAME", help="write each result as a row of this SQL table")
     group.add_argument("--database", metavar="URL", help="database for --query and --table (default: the journal's)")
@@ -270,6 +276,8 @@ def _check(args: argparse.Namespace) -> None:
         raise BadRequest("--select needs Parquet files: add --in FILE")
     if not _reads_files(args) and _options_that_are_set(args, _FILE_OPTIONS):
         raise BadRequest("--format, --chunk, --encoding, --skip-lines and the CSV options need files: add --in FILE")
+    if args.spreadsheet is not None and not (_reads_files(args) or _writes_csv(args)):
+        raise BadRequest("--spreadsheet and --no-spreadsheet need CSV files: add --out FILE.csv")
     if args.incremental and not _reads_files(args):
         raise BadRequest("--incremental needs files: add --in with a directory or a quoted glob")
     if args.continues is not None and not args.incremental:
@@ -288,6 +296,13 @@ def _writes_files(args: argparse.Namespace) -> bool:
     return args.target != "-" and not args.target.startswith("kafka://")
 
 
+def _writes_csv(args: argparse.Namespace) -> bool:
+    from palm.connectors.files.formats.format_table import format_of
+    from palm.connectors.files.storage.locations import split_compression
+
+    return _writes_files(args) and format_of(split_compression(args.target)[0]) == "csv"
+
+
 def _source(args: argparse.Namespace) -> Any:
     from palm.connectors.files.connector import Files  # imported late to keep plain jobs and `--help` fast
     from palm.connectors.sql.query import Query
@@ -303,7 +318,7 @@ def _source(args: argparse.Namespace) -> Any:
     if args.query:
         return Query(args.query, url=args.database)
     if _reads_files(args):
-        options = _options_that_are_set(args, _FILE_OPTIONS)
+        options = _options_that_are_set(args, (*_FILE_OPTIONS, "spreadsheet"))
         return InputFiles(args.source, incremental=bool(args.incremental), continues=args.continues, **options)
     return _kafka(args.source) if args.source.startswith("kafka://") else PipedLines(_piped_lines(args.source))
 
@@ -314,7 +329,8 @@ def _sinks(args: argparse.Namespace) -> list[Any]:
 
     sinks: list[Any] = [Table(args.table, url=args.database)] if args.table else []
     if _writes_files(args):
-        sinks.append(Files(args.target, **_options_that_are_set(args, _SINK_OPTIONS)))
+        spreadsheet = args.spreadsheet if _writes_csv(args) else None
+        sinks.append(Files(args.target, spreadsheet=spreadsheet, **_options_that_are_set(args, _SINK_OPTIONS)))
     elif args.target != "-":
         sinks.append(_kafka(args.target))
     return sinks

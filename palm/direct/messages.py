@@ -43,6 +43,8 @@ class Target(Struct, frozen=True):
     partition_by: tuple[str, ...] = ()
     earlier_floats: bytes | None = None
     """The serialized argument for `fit_results`."""
+    is_spreadsheet_unset: bool = False
+    """Whether the option `spreadsheet` is None, which workers of 0.16.0 reject in its own field."""
     # Workers require these constants. See `is_from_old_client`.
     accepts_tables: bool = True
     accepts_provisional: bool = True

@@ -63,7 +63,7 @@ class DataWarnings:
         return self._values.get(_key_of(kind, subject), b"")
 
     def save_note(self, kind: str, subject: str, value: bytes) -> None:
-        """Store a fact that a later run needs for a warning. `kind` must differ from that of every warning."""
+        """Store a fact that a later run needs. `kind` must differ from that of every warning."""
         if value != self.load_note(kind, subject):
             key = _key_of(kind, subject)
             self._values[key] = value

@@ -118,7 +118,7 @@ class Folders(Destination):
         self.format = "bin" if self.layout == "results" else rng.choice(["jsonl", "csv", "csv", "tsv", "parquet"])
         self.has_partial_rows = self.format != "parquet" or self.layout == "one"
         self.bad_payloads = [b"\xff"] * (self.format != "bin")
-        self.spreadsheet = self.format == "csv" and rng.random() < 0.3
+        self.spreadsheet = rng.choice([None, False, self.format == "csv"])
         self.suffix = f".{self.format}{rng.choice(['', '', '.gz']) * (self.format != 'parquet')}"
         self.url = f"{rng.choice([root, root, 'memory://model'])}/{self.name}"
         self.fs, self.root = fsspec.url_to_fs(self.url)
@@ -155,7 +155,7 @@ class Folders(Destination):
 
     def _expected_rows(self) -> list[dict]:
         rows = [without_nulls(result.row) for result in self.written]
-        if self.spreadsheet:
+        if self.format in ("csv", "tsv") and self.spreadsheet is not False:
             rows = [{name: f"'{cell}" if cell == "=1" else cell for name, cell in row.items()} for row in rows]
         return rows
 

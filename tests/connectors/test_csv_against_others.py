@@ -159,7 +159,7 @@ def test_columns_are_converted_like_single_cells(path, cells, cls):
 )
 def test_a_block_of_lines_is_read_like_single_lines(path, pieces, format):
     path.write_bytes("".join(["1\r\n", *pieces]).encode(errors="surrogateescape"))
-    with mock.patch.object(line_formats._Lines, "_encode_plainly", return_value=[]):
+    with mock.patch.object(line_formats.Lines, "_encode_plainly", return_value=[]):
         expected = read(Files(path, format=format))
     assert read(Files(path, format=format)) == expected
 
@@ -215,13 +215,12 @@ CELLS = (
 @given(
     st.lists(st.dictionaries(st.sampled_from("ab"), CELLS), min_size=1, max_size=2),
     st.sampled_from(",;\t|x."),
-    st.booleans(),
+    st.none() | st.booleans(),
 )
 def test_json_lines_are_written_like_their_decoded_rows(rows, delimiter, spreadsheet):
     lines = msgspec.json.Encoder().encode_lines(rows)
     fast, plain = (CsvWriter(delimiter, spreadsheet=spreadsheet) for _ in range(2))
     assert fast.format_lines("ab", lines) == plain.format_rows("ab", decode_rows(lines)).encode()
-    assert fast.formula == plain.formula
 
 
 @pytest.fixture

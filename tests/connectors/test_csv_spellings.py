@@ -85,7 +85,7 @@ CELLS = st.text(" ,;|\t\r\n\"'=1a\ufeff", max_size=6)
     names=st.lists(CELLS.map("{}x".format), min_size=1, max_size=3, unique=True),
     cells=st.lists(CELLS, min_size=3, max_size=9),
     suffix=st.sampled_from(["csv", "tsv"]),
-    spreadsheet=st.booleans(),
+    spreadsheet=st.none() | st.booleans(),
 )
 def test_written_rows_are_read_back_unchanged(names, cells, suffix, spreadsheet):
     rows = [dict(zip(names, row, strict=True)) for row in zip(*[iter(cells)] * len(names), strict=False)]

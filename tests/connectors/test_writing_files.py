@@ -165,16 +165,6 @@ def test_refusal_of_a_binary_suffix_says_when_a_file_for_each_result_helps(simul
         simulated.run("job", ROWS, "letters.echo", into=Files(tmp_path / "out.avro"))
 
 
-def test_a_formula_stays_text_with_the_option_and_gives_one_warning_without(simulated, tmp_path, caplog) -> None:
-    rows = [{"a": "=1+1", "b": -5}, {"a": "@x", "b": "-2.5"}]
-    sinks = [Files(tmp_path / "safe.csv", spreadsheet=True), Files(tmp_path / "plain.csv")]
-    simulated.run("job", rows, "letters.echo", into=sinks, window=1)
-    assert (tmp_path / "safe.csv").read_text() == "a,b\n'=1+1,-5\n'@x,-2.5\n"
-    assert (tmp_path / "plain.csv").read_text() == "a,b\n=1+1,-5\n@x,-2.5\n"
-    [warning] = [message for message in caplog.messages if "spreadsheet=True" in message]
-    assert "plain.csv has a cell, '=1+1'" in warning
-
-
 @pytest.mark.parametrize("name", ["out.jsonl", "out.csv.gz", "out.parquet", "parts/{id}.csv"])
 def test_retried_failures_are_added_to_the_files(name: str, sim: Simulation, tmp_path: Path) -> None:
     simulated = sim.client()

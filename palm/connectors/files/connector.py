@@ -91,8 +91,9 @@ class Files(FileConnector):
             numbers that can be read in two ways, such as `1,250`.
         date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
             that can be read in two ways, or have an uncommon format. `"%s"` means Unix time.
-        spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
-            such as `=1+1`. A source removes these apostrophes.
+        spreadsheet: Which CSV cells get an apostrophe in front, so that a spreadsheet shows them as text. By default,
+            those that it would execute, such as `=1+1`. True adds all others that begin with `+`, `-` or `@` and are
+            not numbers, and False writes raw cells. A source with the same value removes these apostrophes.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
         incremental: Whether running a finished job again reads the files that it has not read yet. Only for a source.
         continues: The name of a finished incremental job whose files this one does not read again. Use it with
@@ -137,7 +138,7 @@ class Files(FileConnector):
         types: Mapping[str, Any] | None = None,
         decimal: str | None = None,
         date_format: str | None = None,
-        spreadsheet: bool = False,
+        spreadsheet: bool | None = None,
         storage_options: Mapping[str, Any] | None = None,
         incremental: bool = False,
         continues: str | None = None,

@@ -41,7 +41,7 @@ class ReadOptions:
     nulls: Collection[str] = field(default=(), repr=False)
     decimal: str | None = field(default=None, repr=False)
     date_format: str | None = field(default=None, repr=False)
-    spreadsheet: bool = field(default=False, repr=False)
+    spreadsheet: bool | None = field(default=None, repr=False)
     chunk: int | None = field(default=None, repr=False)
     select: Sequence[str] | None = field(default=None, repr=False)
 
@@ -54,6 +54,8 @@ class ReadOptions:
             raise BadRequest(f"delimiter is {self.delimiter!r}: use one character, such as ';'")
         if not isinstance(self.quoting, bool | None):
             raise BadRequest(f"quoting is {self.quoting!r}: use True, or False if quote marks are text")
+        if not isinstance(self.spreadsheet, bool | None):
+            raise BadRequest(f"spreadsheet is {self.spreadsheet!r}: use True, or False for raw cells")
         if not isinstance(self.nulls, list | tuple | Set) or not all(isinstance(null, str) for null in self.nulls):
             raise BadRequest(f"nulls is {self.nulls!r}: use a list of texts, such as ['NA']")
         if self.decimal not in (None, ".", ","):

@@ -252,7 +252,9 @@ class SinkFiles:
         content = Content(
             read_batches=lambda: _batches_of(read_pieces()),
             types=self._types.result(),
-            csv=CsvWriter(self.target.delimiter, spreadsheet=self.target.spreadsheet),
+            csv=CsvWriter(
+                self.target.delimiter, spreadsheet=None if self.target.is_spreadsheet_unset else self.target.spreadsheet
+            ),
             dicts=self._types.dict_columns(),
             columns=self._header,
             has_all_columns=bool(self._header),

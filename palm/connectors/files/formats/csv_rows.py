@@ -33,7 +33,8 @@ from palm.connectors.files.formats.csv_dialect import (
 )
 from palm.connectors.files.formats.csv_numbers import SAMPLE_ROWS, infer_type
 from palm.connectors.files.formats.csv_title import count_title_lines
-from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls, without_formula_escape
+from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls
+from palm.connectors.files.formats.formulas import may_have_escapes, unescaped
 from palm.connectors.files.formats.headers import match_names
 from palm.connectors.files.formats.text import BLANK, HAS_NULS, TextFile
 from palm.connectors.files.read_options import ReadOptions
@@ -142,6 +143,7 @@ class CsvRows:
                 fields=[*fields, *options.types],
             )
         )
+        self._spreadsheet = options.spreadsheet if conventions is not None else bool(options.spreadsheet)
         self.may_survey = True
         self.unchecked_rows: dict[int, bytes] = {}
         self.decisions = decisions or FileDecisions()
@@ -205,7 +207,7 @@ class CsvRows:
                 cells: list[Any] = self._split_plainly(text, text.count("\n"))
                 cells = cells or [*zip(*self._split_whole_lines(_lines_of(text)), strict=True)]
                 if cells and self._record_class:
-                    columns = self._convert_columns(cells, partial(_lines_of, text))
+                    columns = self._convert_columns(cells, text, partial(_lines_of, text))
                     if self._converter.find_nonmembers(columns):
                         raise ValueError("an enum rejects or changes a text")
                     values, classes = [column.values for column in columns], [column.cls for column in columns]
@@ -376,8 +378,8 @@ class CsvRows:
             return row
         if list(row) == self._header_cells:
             self._header_lines.add(number)
-        if self._options.spreadsheet:
-            row = list(map(without_formula_escape, row))
+        if "'" in text:
+            row = [unescaped(cell, self._spreadsheet) for cell in row]
         record: dict[str, Any] = dict(zip(self._columns, row, strict=True))
         nulls = self._options.nulls
         cells = mark_nulls(row, text if self.decisions.quoting else "", self.delimiter, ("", *nulls))
@@ -397,7 +399,7 @@ class CsvRows:
         if not cells or self._record_class is None:
             return None
         try:
-            columns = self._convert_columns(cells, lambda: texts)
+            columns = self._convert_columns(cells, "".join(texts), lambda: texts)
             payloads = _encode_lines(map(self._record_class, *(column.values for column in columns))).splitlines()
         except ValueError:
             return None
@@ -411,7 +413,9 @@ class CsvRows:
                 records[index] = self.text.unreadable(numbers[index], texts[index], str(error))
         return records
 
-    def _convert_columns(self, cells: list[Any], row_texts: Callable[[], list[str]]) -> list[Column]:
+    def _convert_columns(self, cells: list[Any], text: str, row_texts: Callable[[], list[str]]) -> list[Column]:
+        if self._spreadsheet is None and may_have_escapes(text):
+            cells = [[unescaped(cell, None) if cell[:1] == "'" else cell for cell in column] for column in cells]
         return self._converter.convert(cells, row_texts if self.decisions.quoting else list)
 
     def _survey(self) -> Spellings:
@@ -450,9 +454,10 @@ class CsvRows:
             raise BadRequest(f"in its header, {problem}")
         if "\0" in "".join(header):
             raise BadRequest(HAS_NULS)
-        is_exact = "".join(self._row_lines) == CsvWriter(self.delimiter).format_header(header)  # as PALM writes it
+        as_written = CsvWriter(self.delimiter, spreadsheet=False).format_header(header)
+        is_exact = "".join(self._row_lines) == as_written  # as PALM writes it
         names = header if is_exact else without_trailing_blanks([name.strip() for name in header])
-        names = list(map(without_formula_escape, names)) if self._options.spreadsheet else names
+        names = [unescaped(name, self._spreadsheet) for name in names]
         header_location = f"line {self.text.line_number} ({self.delimiter.join(names)!r:.60})"
         if is_title(names, rows):
             advice = _HEADER_ADVICE + ", or pass delimiter=',' if it has only one column" * (len(names) == 1)

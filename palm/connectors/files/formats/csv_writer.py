@@ -12,14 +12,12 @@ from typing import Any, BinaryIO, Collection, Iterator, Sequence
 
 import msgspec
 
+from palm.connectors.files.formats.formulas import escaped, may_need_escaping, unescaped
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 
 Rows = list[dict[str, Any]]
 
 _BATCH_ROWS = 4096
-_FORMULA = re.compile(r"(?![-+]?[\d.,]*\d(?:[eE][-+]?\d+)?\Z)\s*[-+=@]|[\t\r]")
-"""Matches the start of a cell that a spreadsheet may run as a formula. A signed number is not a formula."""
-_MAY_HAVE_FORMULA = re.compile(r"\0['\s]*[-+=@\t\r]")
 _NEEDS_QUOTES = re.compile(r'[,;|\t\r\n"]|\0[\s\0\ufeff\x1a]|\s\0')
 """Matches, in cells that are surrounded by NUL, any common delimiter, a quote, padding or an empty string."""
 _UNUSUAL_CELL = re.compile(r'"|\0[\s\0\ufeff\x1a]|\s\0')
@@ -47,17 +45,6 @@ def decoder_for(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(msgspec.defstruct("Row", fields, rename=renamed, forbid_unknown_fields=True, gc=False))
 
 
-def is_formula(cell: str) -> bool:
-    """Whether a cell needs a leading apostrophe. Apostrophes that it already has are skipped, so that the change can be
-    undone.
-    """
-    return _FORMULA.match(cell.lstrip("'")) is not None
-
-
-def without_formula_escape(cell: str) -> str:
-    return cell[1:] if cell.startswith("'") and is_formula(cell) else cell
-
-
 def needs_quotes(cell: str) -> bool:
     return _NEEDS_QUOTES.search(f"\0{cell}\0") is not None
 
@@ -72,14 +59,9 @@ def mark_nulls(row: Sequence[str], text: str, delimiter: str, nulls: Collection[
 
 
 class CsvWriter:
-    """Formats rows as CSV. None is an empty cell, and an empty string is `""`, as in PostgreSQL.
+    """Formats rows as CSV. None is an empty cell, and an empty string is `""`, as in PostgreSQL."""
 
-    Attributes:
-        formula: A cell that was written unchanged although a spreadsheet would run it, or "".
-    """
-
-    def __init__(self, delimiter: str = ",", *, spreadsheet: bool = False) -> None:
-        self.formula = ""
+    def __init__(self, delimiter: str = ",", *, spreadsheet: bool | None = None) -> None:
         self._delimiter = delimiter
         self._spreadsheet = spreadsheet
 
@@ -124,7 +106,7 @@ class CsvWriter:
 
         def read_rows() -> Iterator[list[Any]]:
             for row in csv.reader(read_lines(), delimiter=self._delimiter):
-                cells = list(map(without_formula_escape, row)) if self._spreadsheet else row
+                cells = [unescaped(cell, self._spreadsheet) for cell in row] if "'" in "".join(lines) else row
                 yield mark_nulls(cells, "".join(lines), self._delimiter)
                 lines.clear()
 
@@ -138,8 +120,9 @@ class CsvWriter:
         if classes <= {int, bool, msgspec.Raw, type(None)} and self._delimiter in ",;\t|":
             return msgspec.json.encode(values)[1:-1].replace(b"null", b"").decode().split(",")
         if classes <= {str, type(None)}:
-            text = "\0".join(["", *(value for value in values if value is not None), ""])
-            is_harmless = self.formula or not _MAY_HAVE_FORMULA.search(text)
+            texts = [value for value in values if value is not None]
+            text = "\0".join(["", *texts, ""])
+            is_harmless = not may_need_escaping(text, len(texts), self._spreadsheet)
             if is_harmless and self._delimiter not in text and not _NEEDS_QUOTES.search(text):
                 return [value or "" for value in values]
             if is_harmless and self._delimiter in ",;\t|" and not _UNUSUAL_CELL.search(text):
@@ -150,11 +133,7 @@ class CsvWriter:
     def _format_cell(self, value: Any) -> str:
         if value is None:
             return ""
-        cell = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-        if self._spreadsheet and is_formula(cell):
-            cell = f"'{cell}"
-        elif not (self.formula or self._spreadsheet) and _FORMULA.match(cell):
-            self.formula = cell
+        cell = escaped(value, self._spreadsheet) if isinstance(value, str) else msgspec.json.encode(value).decode()
         return _quoted(cell) if self._delimiter in cell or needs_quotes(cell) else cell
 
     def _format_row(self, cells: Sequence[str]) -> str:

@@ -66,6 +66,7 @@ _BINARY_SUFFIX = re.compile(
     re.IGNORECASE,
 )
 _MEDIA_SUFFIX = re.compile(r"\.(png|jpe?g|gif|tiff?|webp|wav|mp[34]|pdf)", re.IGNORECASE)
+_ESCAPES_NOTE = "escapes formulas"
 _SAMPLE_BYTES = 1024
 _START_OF_JSON = re.compile(rb"[\[{][^\x00-\x08]+")
 """Matches the start of an object or an array. A binary file that begins with a bracket soon has a control byte."""
@@ -88,9 +89,12 @@ class FileSink:
         self.format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
         self._traits = FORMATS[self.format]
         delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
-        self.csv_options = delimiter, options.spreadsheet
+        spreadsheet = options.spreadsheet
+        if spreadsheet is None and self.format == "csv" and _has_begun_unescaped(job):
+            spreadsheet = False
+        self.csv_options = delimiter, spreadsheet
         self.is_parquet_folder = self.format == "parquet" and not self._is_single_file
-        self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
+        self._csv = CsvWriter(delimiter, spreadsheet=spreadsheet)
         self._index_check = IndexCheck(location.url, self.format, job.types or JobTypes())
         self.scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
         self.uploads_each_result = self._traits.is_whole and location.has_buckets
@@ -470,7 +474,6 @@ class FileSink:
         on_restart: Callable[[], None] = lambda: None,
         columns: Sequence[str] = (),
     ) -> None:
-        has_warned = bool(self._csv.formula)
         content = Content(
             read_batches=partial(batches_of_lines, parts),
             types=types,
@@ -492,13 +495,6 @@ class FileSink:
             on_restart()
             with open_file() as file:
                 write_file(file, self.format, content)
-        if self._csv.formula and not has_warned:
-            _LOG.warning(
-                "%s has a cell, %.40r, that a spreadsheet would run as a formula: to keep it text, pass "
-                "spreadsheet=True",
-                self._location.url,
-                self._csv.formula,
-            )
 
     def _has_outputs(self) -> bool:
         with self._job.journal.transaction(read_only=True) as tx:
@@ -556,6 +552,17 @@ class FileSink:
             raise
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{self._location.url} cannot be written: {error_text(error)}") from error
+
+
+def _has_begun_unescaped(job: JobContext) -> bool:
+    """Whether a release up to 0.16.0 has begun the job. Its output has raw cells, and must not mix in escaped ones."""
+    if job.warnings.load_note(_ESCAPES_NOTE, ""):
+        return False
+    with job.journal.transaction(read_only=True) as tx:
+        if tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [job.id]):
+            return True
+    job.warnings.save_note(_ESCAPES_NOTE, "", b"1")
+    return False
 
 
 def _advice_for_suffix(suffix: str) -> str:
