@@ -52,9 +52,10 @@ def stream_identity(value: Any) -> bytes:
 def _has_one_spelling(value: Any) -> bool:
     if isinstance(value, tuple | list):
         return all(map(_has_one_spelling, value))
-    if (standard := time_class(type(value))) is not None:
+    kind: type = type(value)
+    if (standard := time_class(kind)) is not None:
         return standard.__name__ != "datetime" or getattr(value, "tzinfo", None) is None
-    return value is None or isinstance(value, str | bytes) or type(value) is int or type(value).__module__ == "uuid"
+    return value is None or isinstance(value, str | bytes) or kind is int or kind.__module__ == "uuid"
 
 
 def _with_integers(value: Any) -> Any:
