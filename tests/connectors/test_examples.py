@@ -36,7 +36,7 @@ def test_the_batch_loads_its_samples_in_the_simulator(capsys: pytest.CaptureFixt
         serve_sales(sim)
         client = sim.client()
         assert load("batch/nightly.py").main(client)[:3] == (6, 5, 1)
-        run = client.run("check", Query('SELECT "order", amount FROM sales'), "enrich.euros")
+        run = client.run("check", Query('SELECT "order", amount FROM sales'), "enrich.euros", max_failures=None)
         rows = [outcome.payload for outcome in run.outcomes()]
     assert rows == [
         b'{"order":%d,"amount":%r}' % row
@@ -60,7 +60,9 @@ def test_a_bucket_of_csv_files_is_loaded_into_a_table(monkeypatch: pytest.Monkey
     with Simulation(seed=1) as sim:
         serve_sales(sim)
         client = sim.client()
-        run = client.run("nightly", Files("s3://in/*.csv"), ["parse.row", "enrich.euros"], into=Table("sales"))
+        run = client.run(
+            "nightly", Files("s3://in/*.csv"), ["parse.row", "enrich.euros"], into=Table("sales"), max_failures=None
+        )
         assert [len(outcome.results) for outcome in run.outcomes()] == [1, 1, 1, 1, 0, 1]
 
 

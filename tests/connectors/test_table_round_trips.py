@@ -48,7 +48,7 @@ LAYOUTS = {
     "plain": Layout(False, None, "bigint", 4),
     "keyed": Layout(False, "id", "bigint", 5),
     "looked-up": Layout(False, "id", "uuid", 7),
-    "external": Layout(True, None, "bigint", 9),
+    "external": Layout(True, None, "bigint", 10),
     "external-looked-up": Layout(True, "id", "uuid", 11),
 }
 

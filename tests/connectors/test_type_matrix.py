@@ -236,7 +236,8 @@ def check_table(source, function, table, client, postgres, topics, tmp_path):
     name, is_hinted = f"job_{next(numbers)}", function in ("record", "model")
     stem = tmp_path / f"sink_{name}"
     sinks = [Table(stem.name, url=postgres[1]), Table(stem.name, url=f"sqlite:///{stem}.db")]
-    sinks += [Files(f"{stem}.{suffix}") for suffix in ("parquet", "jsonl", "csv")] + [topics.sink(stem.name)]
+    sinks += [Files(f"{stem}.{suffix}", spreadsheet=False) for suffix in ("parquet", "jsonl", "csv")]
+    sinks.append(topics.sink(stem.name))
     records = create_source(source, rows, tmp_path / f"{name}.{source}", postgres, is_hinted)
 
     run = client.run(name, records, f"rows.{function}", into=sinks, max_failures=None)

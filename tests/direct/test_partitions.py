@@ -89,7 +89,14 @@ def test_direct_and_ordinary_jobs_write_the_same_partitions(function: str) -> No
             for direct in False, True, "shipped":
                 folders = [sim.folder / f"{direct}/{suffix}" for suffix in ("parquet", "csv", "jsonl")]
                 sinks = [Files(folder / f"{{id}}.{folder.name}", partition_by=columns) for folder in folders]
-                run = client.run(str(direct), Files(sim.folder / "in"), f"visits.{function}", into=sinks, direct=direct)
+                run = client.run(
+                    str(direct),
+                    Files(sim.folder / "in"),
+                    f"visits.{function}",
+                    into=sinks,
+                    direct=direct,
+                    max_failures=None,
+                )
                 found.append((run.ledger, list(map(rows_by_folder, folders))))
             assert found[0] == found[1] == found[2] and found[0][0].delivered > 20 and all(found[0][1])
 
@@ -121,14 +128,7 @@ def test_a_map_reduce_replaces_the_partitions_of_its_results(sim: Simulation) ->
 
     def run(name: str, customers: list[str]) -> None:
         sink = Files(sim.folder / "out/{id}.parquet", partition_by="customer", replace=True)
-        client.run(
-            name,
-            write_orders(sim.folder / f"{name}.csv", customers),
-            "totals.finished",
-            into=sink,
-            direct=True,
-            max_failures=None,
-        )
+        client.run(name, write_orders(sim.folder / f"{name}.csv", customers), "totals.finished", into=sink, direct=True)
 
     run("first", ["a", "b", "a"])
     run("second", ["c", "b"])

@@ -60,7 +60,9 @@ def test_every_message_has_one_outcome_and_reaches_every_sink(seed: int, tmp_pat
         files = Files(str(path))
         inject_failovers(sim, random.Random(seed), 1.2)
         source = Paced(list(range(COUNT)), 0.15)
-        run = run_until_stable(sim, lambda: client.run("job", source, "maths.double", into=[Rows(), outside, files]))
+        run = run_until_stable(
+            sim, lambda: client.run("job", source, "maths.double", into=[Rows(), outside, files], max_failures=1)
+        )
         expected = [2 * n for n in range(1, COUNT)]
         assert tuple(run.ledger) == (COUNT, COUNT - 1, 1, 0, 0, 0)
         assert [int(result) for outcome in run.outcomes() for result in outcome.results] == rows(sim) == expected
@@ -76,7 +78,9 @@ def test_stream_equals_its_serial_computation(seed: int) -> None:
         sim.serve(Minutes, name="minutes")
         client, outside, events = sim.client(), Collect(), clicks(100)
         inject_failovers(sim, random.Random(seed), 1.2)
-        run = run_until_stable(sim, lambda: client.run("clicks", Paced(events, 0.1), ROUTE, into=outside))
+        run = run_until_stable(
+            sim, lambda: client.run("clicks", Paced(events, 0.1), ROUTE, into=outside, max_failures=None)
+        )
         assert observed(client, "clicks") == serial(events)
         # Limit in docs/guarantees.md: "Other sinks may receive some results again, in outputs with new
         # ids."

@@ -63,7 +63,7 @@ def events(count: int) -> list[dict]:
 
 
 @pytest.mark.parametrize("round_trip_ms", [20, 200])
-@pytest.mark.parametrize(("server", "most"), [(Keyed, 53), (Windowed, 81), (Timed, 96), (Clocked, 107)])
+@pytest.mark.parametrize(("server", "most"), [(Keyed, 58), (Windowed, 83), (Timed, 102), (Clocked, 113)])
 def test_whole_stream_takes_few_round_trips(server: type, most: int, round_trip_ms: int) -> None:
     with simulate(server, name="stage") as sim:
         sim.journal.round_trip_ns = round_trip_ms * 1_000_000

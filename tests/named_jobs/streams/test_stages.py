@@ -9,7 +9,9 @@ from palm.named_jobs.streams.stages import Changes, KeyedStage
 def test_batch_sees_the_states_of_a_batch_that_is_not_committed_yet() -> None:
     """The simulated journal makes readers wait for a commit, so no scenario can show this."""
     committed = {(0, b"a"): b"1", (0, b"b"): b"1", (0, b"c"): b"1"}
-    stage = KeyedStage(mock.MagicMock(id=1), 0, mock.Mock(window=None))
+    job = mock.MagicMock(id=1)
+    job.queries.execute_batch.return_value = [[]]
+    stage = KeyedStage(job, 0, mock.Mock(window=None))
     stage._job.read = lambda query: query(None)
     stage._server.table = mock.Mock(
         load_columns=lambda tx, *columns: [committed[key] for key in zip(*columns, strict=True)]
@@ -21,7 +23,7 @@ def test_batch_sees_the_states_of_a_batch_that_is_not_committed_yet() -> None:
         states.update({b"a": b"2", b"b": None})
         return [()] * len(events)
 
-    stage._server._sender = mock.Mock(apply=apply)
+    stage._server._sender = mock.Mock(apply=apply, classify=lambda *_: {})
     events = Events()
     events.add(range(3), "xyz", [b""] * 3)
     events.keys = [key for _, key in committed]
