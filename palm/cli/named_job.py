@@ -108,7 +108,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="COLUMN[,...]",
         help="read only these columns of Parquet files",
     )
-    group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
+    group.add_argument("--encoding", help="encoding of input files without a byte order mark (default: UTF-8)")
     group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
     group.add_argument("--delimiter", metavar="CHAR", help="character between CSV fields (default: detected)")
     group.add_argument(

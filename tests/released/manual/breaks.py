@@ -97,6 +97,10 @@ from palm.testing import simulate
 class Row:
     at: datetime.time
 
+@dataclasses.dataclass
+class Sale:
+    discount: float = 0
+
 class Colour(enum.Enum):
     RED = "red"
 
@@ -106,6 +110,12 @@ class Rows(palm.RegisteredServer):
 
     def same(self, row: dict) -> dict:
         return row
+
+    def sale(self, row: Sale) -> Sale:
+        return row
+
+    def table(self, table: pa.Table) -> pa.Table:
+        return table
 
 with simulate(Rows, name="rows") as sim:
     client, source = sim.client(), sim.folder / "in.parquet"
@@ -124,6 +134,23 @@ VALUE_OUTSIDE_AN_ENUM = f"""{FILE_JOB}
     source = palm.Files(sim.folder / "in.csv", types={{"colour": Colour}})
     print("failed rows:", client.run("job", source, "rows.same").ledger.failed)
 """
+READING = (
+    FILE_JOB
+    + """
+    (sim.folder / "in").mkdir()
+    for name, content in {1!r}.items():
+        (sim.folder / "in" / name).write_bytes(content)
+    client.run("job", palm.Files(sim.folder / "in", **{2!r}), "rows.{0}", into=palm.Files(sim.folder / "out.csv"))
+    print(ascii(sorted((sim.folder / "out.csv").read_text("utf-8").splitlines()[1:])))
+"""
+)
+
+
+def reading(function: str, files: dict[str, bytes], *, before: str, now: str, **options: str) -> tuple[Program]:
+    """Return a program that prints the rows of a CSV output, given the input files and the source's options."""
+    return (Program(READING.format(function, files, options), before, now),)
+
+
 ENQUEUE = """
 import contextlib, os, palm
 
@@ -217,6 +244,36 @@ BREAKS = {
     "nanoseconds of durations": Break(
         "gets `duration[ns]` from new jobs",
         programs=(Program(NANOSECONDS_OF_A_DURATION, before="string", now="duration[ns]"),),
+    ),
+    "mixed encodings": Break(
+        "Convert the files to one encoding",
+        programs=reading("same", {"a.csv": "a\né".encode()}, encoding="cp1252", before=r"['\xe9']", now=r"\xc3\xa9"),
+    ),
+    "UTF-16 without a mark": Break(
+        "For UTF-16 without a byte order mark, pass",
+        programs=reading("same", {"a.csv": "name\nann".encode("utf-16-le")}, before="['ann']", now="NUL characters"),
+    ),
+    "numbers in tables": Break(
+        "declare that column as `str` in `types=`",
+        programs=reading("table", {"a.csv": b"version\n1.10"}, before="['1.10']", now="['1.1']"),
+    ),
+    "renamed columns": Break(
+        "add each column that the error names to the payload as an optional field",
+        programs=reading(
+            "sale", {"a.csv": b"discount\n2.5", "b.csv": b"rebate\n3"}, before="['0', '2.5']", now="was renamed"
+        ),
+    ),
+    "names in another case": Break(
+        "If a field must keep its default, rename it",
+        programs=reading("sale", {"a.jsonl": b'{"Discount": 2.5}'}, before="['0']", now="['2.5']"),
+    ),
+    "ambiguous numbers": Break(
+        'Pass `decimal="."` to read it as before',
+        programs=reading("sale", {"a.csv": b"id;discount\n1;1.250"}, before="['1.25']", now="is ambiguous"),
+    ),
+    "formulas": Break(
+        "pass `spreadsheet=False` or `--no-spreadsheet`",
+        programs=reading("same", {"a.csv": b"sum\n=1+1"}, before="['=1+1']", now="\"'=1+1"),
     ),
     "enums": Break(
         "To let them reach the function, declare the column as `str`",
