@@ -195,8 +195,8 @@ class Reply(msgspec.Struct, gc=False):
     step_count: int = 0
     size_bytes: int = 0
     last_timer_us: int = -(2**63)
-    identities: dict[bytes, bytes] = {}
-    """In the answer to "classify", the `stream_identity` of each of the `keys` that has one."""
+    identities: dict[bytes, bytes] | None = None
+    """In the answer to "classify", the `stream_identity` of each of the `keys` that has one. 0.16.0 sends None."""
 
     @property
     def is_from_old_server(self) -> bool:

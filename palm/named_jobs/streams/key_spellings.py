@@ -4,7 +4,8 @@ States are stored under a key's JSON, its *spelling*. For a key that has several
 (`palm.payloads.keys`), and the journal keeps one spelling for each identity. Strings and integers, the usual keys,
 need no record: once a stage has had integers, an equal number without a record gets the integer's spelling.
 
-A stage that has begun under a release up to 0.16.0 may have states for several spellings, so it keeps them apart.
+A stage that a client or server of a release up to 0.16.0 has begun may have states for several spellings, so it keeps
+them apart.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from palm.payloads.keys import stream_identity
 from palm.ports.journal import Transaction
 
 MAX_CACHED_KEYS = 100_000
+
+UNKNOWN = b""
+"""The identity of a key from a server of 0.16.0. Its JSON does not show whether it has others, so it stays as it is."""
 
 _FLAGS = b""
 """The key of a stage's own record. Without it, spellings are kept apart."""
@@ -67,6 +71,10 @@ class KeySpellings:
         self, spellings: Iterable[bytes], identities: Mapping[bytes, bytes]
     ) -> tuple[dict[bytes, bytes], Records]:
         """Return the replacements for the spellings of some events, and the records to save."""
+        if UNKNOWN in identities.values():
+            if self._saved_flags is None:
+                self._flags = None
+            spellings = [one for one in spellings if identities.get(one) != UNKNOWN]
         if self._flags is None:
             return {}, []
         flags = self._flags

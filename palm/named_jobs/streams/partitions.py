@@ -21,6 +21,7 @@ from palm.core.route import Stage
 from palm.errors import BadRequest, MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, pick, put
+from palm.named_jobs.streams.key_spellings import UNKNOWN
 from palm.named_jobs.streams.tables import StateKey
 from palm.wire.streams import FailedTry, Reply, StreamRequest, decode_reply, encode_request
 
@@ -89,7 +90,7 @@ class PartitionedSender:
 
     def classify(self, events: Events, indexes: Indexes, patience_s: float) -> dict[bytes, bytes]:
         """Ask the server for the keys and times of the events at `indexes`. After `patience_s`, the remaining events
-        are left without a key. Returns `Reply.identities`.
+        are left without a key. Returns `Reply.identities`, with `UNKNOWN` for the keys of a server of 0.16.0.
         """
         size = len(indexes) // self._partition_count("classify", len(indexes)) + 1
         groups = [indexes[first : first + size] for first in range(0, len(indexes), size)]
@@ -265,7 +266,10 @@ class _Partition:
             put(batch.results, self.sent, reply.results)
         else:
             put(batch.events.keys, self.sent, reply.keys)
-            batch.identities |= reply.identities
+            if reply.identities is None:
+                batch.identities = dict.fromkeys(reply.keys, UNKNOWN) | batch.identities
+            else:
+                batch.identities |= reply.identities
             put(batch.events.times_us, self.sent, reply.times_us)
         self._next += reply.answered
         self.took_ns = reply.took_ns

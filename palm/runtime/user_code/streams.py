@@ -149,7 +149,8 @@ class _Call(AbstractContextManager["_Call"]):
         if request.failed_try is not None and work.tries == 1:
             raise ResumeError(request.failed_try)
         self.request: StreamRequest = request
-        self.reply = Reply(states=request.states)
+        self.identities: dict[bytes, bytes] = {}
+        self.reply = Reply(states=request.states, identities=self.identities)
         self.results_bytes = self.used_slots = 0
         self.max_payload_bytes: int = cast(Any, work.invocation).router.limit  # `Invocation` imports this module
         self._work = work
@@ -216,7 +217,7 @@ class _KeyedStage:
         self.description = Description(form_of(event, codec_name), form_of(result, codec_name))
 
     def classifier(self, call: _Call) -> Handler:
-        events, keys, identities, key_of = call.request.events, call.reply.keys, call.reply.identities, self._key
+        events, keys, identities, key_of = call.request.events, call.reply.keys, call.identities, self._key
         return lambda index: keys.append(key_of(events[index], identities))
 
     def updater(self, call: _Call) -> Handler:
@@ -330,7 +331,7 @@ class _WindowedStage:
 
 def _classify(key_of: Function, time_of: Function, decode: Function, call: _Call, index: int) -> None:
     event = call.request.events[index]
-    key, time_us = key_of(event, call.reply.identities), _microseconds(time_of(decode(event)))
+    key, time_us = key_of(event, call.identities), _microseconds(time_of(decode(event)))
     call.reply.keys.append(key)
     call.reply.times_us.append(time_us)
 

@@ -15,6 +15,7 @@ from palm import Files, KeyedServer, Window, WindowedServer
 from palm.named_jobs.stored_records import RecordKind
 from palm.payloads.json_codec import encode_json
 from palm.testing import Simulation
+from palm.wire.streams import Reply
 
 KEYS = [
     *(Decimal("7.5"), Decimal("7.50"), 7.5, Decimal("0.1"), 0.1),
@@ -88,3 +89,20 @@ def test_stream_of_an_earlier_release_keeps_its_spellings_apart(sim):
 
     stream = run_nights(sim, [[1], [0, 1]], forget_spellings)
     assert dict(stream.states(returns=int)) == {"7.5": 1, "7.50": 2}
+
+
+@pytest.mark.parametrize("old_night", [0, 1])
+@pytest.mark.parametrize("keys", [[1.0], [("a", 1.0)], [0, 1.0]])
+def test_key_keeps_its_state_when_the_servers_are_upgraded(sim, monkeypatch, old_night, keys):
+    """The servers of one night report no identities, like those of 0.16.0."""
+    indexes = [list(map(repr, KEYS)).index(repr(key)) for key in keys]
+    sim.serve(Counts, name="counts")
+    client = sim.client()
+    for night in range(3):
+        events = [KEYS.index("a")] if night < old_night else indexes[-1:] if old_night else indexes
+        (sim.folder / f"{night}.jsonl").write_text("".join(f"{index}\n" for index in events))
+        with monkeypatch.context() as patch:
+            if night == old_night:
+                patch.setattr("palm.runtime.user_code.streams.Reply", lambda states, identities: Reply(states=states))
+            run = client.run("job", Files(sim.folder / "*.jsonl", incremental=True), "counts.add")
+    assert run.stream.state(keys[-1], returns=int) == 3 - old_night
