@@ -39,8 +39,12 @@ def describe_failures(
     if not all(is_unreadable):
         steps.append(f"Fix the cause, run `palm jobs retry {name}`, and run the job again.")
     if any(is_unreadable):
-        remedy = "" if is_incremental else ": correct the input or its options, and start a new job"
-        steps.append(f"A retry cannot send rows that could not be read{remedy}.")
+        steps.append("A retry cannot send rows that could not be read.")
+        if not is_incremental:
+            steps.append(
+                "Correct the input or its options, and start a new job. It writes the other rows again, so first "
+                "remove those that this job has added to a folder or table, or replace them."
+            )
     steps.append(f"To accept the failures, run the job with max_failures={count} (--max-failures {count}).")
     return "\n".join([summary, *lines, " ".join(steps)])
 

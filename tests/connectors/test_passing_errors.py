@@ -58,7 +58,7 @@ def test_outage_stops_the_job_and_fails_no_row(is_in_journal, endpoint, database
     rows = [{"id": 1, "name": "a"}, {"id": 2, "name": Random(1).randbytes(4000).hex()}]
     with Client(endpoint, journal=postgres_url if is_in_journal else f"{tmp_path}/journal.db") as client:
         run = partial(client.run, "job", rows, "rows.mapping", into=Table("rows", url=postgres_url))
-        for _ in outages:
+        for _ in range(len(outages) - 1):  # a read-only server is retried within the run
             with pytest.raises((ConnectorError, JournalError), match="not accepting commands"):
                 run()
         database.execute("ALTER SEQUENCE used_up MAXVALUE 100; SELECT setval('used_up', 100)")

@@ -120,6 +120,8 @@ def test_without_a_key_a_taken_primary_key_fails_its_row(db: Database, writer: C
     rows = [{"id": id, "n": 10 * id} for id in (0, 1, 2, 3, 3)]
     run = writer.run("job", rows, "letters.echo", into=Table("t", url=db.url), max_failures=None)
     assert [one.payload for one in run.failures()] == rows[1:4]
+    if not Table("t", url=db.url).is_in(writer._core.journal):
+        assert all("pass key=" in str(one.error) for one in run.failures())
     assert sorted(db("SELECT * FROM t")) == [(0, 0), (1, 999), (2, 20), (3, 30)]
 
 

@@ -99,6 +99,12 @@ def test_the_error_carries_the_run_and_shows_the_failures_and_the_next_step(shop
     assert str(pickle.loads(pickle.dumps(error))) == str(error)
 
 
+def test_the_next_step_for_an_unreadable_row_does_not_double_the_others(shop: Shop) -> None:
+    shop.write("typo", "a,1", "a,one")
+    error = str(shop.fail("typo", "{id}.jsonl", sink={}))
+    assert "first remove those that this job has added" in error and "palm jobs retry" not in error
+
+
 @MODES
 @OUTPUTS
 @pytest.mark.parametrize("way", ["retry", "limit", "both"])

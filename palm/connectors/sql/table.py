@@ -37,6 +37,9 @@ _TABLE_ADVICE = (
     "table.to_pylist() with the hint Iterator[dict], or write to Files"
 )
 
+_TAKEN_KEY = ("UNIQUE constraint failed", "violates unique constraint")
+"""The words of SQLite and PostgreSQL."""
+
 
 class Table(Connector):
     """A table in SQLite or PostgreSQL, as the sink of a named job.
@@ -168,7 +171,10 @@ class Table(Connector):
             raise
         except JournalError as error:
             error_class = ResultRejected if error.reason == "data" else ConnectorError
-            raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
+            text = f"the table {self._name!r} cannot be written: {database_error_text(error)}"
+            if not self._key and any(words in text for words in _TAKEN_KEY):
+                text += ". To update existing rows, pass key= to Table"
+            raise error_class(text) from error
 
     def _palm_last_write(self) -> SentRows | None:
         return self._sent_rows
