@@ -17,7 +17,7 @@ from zlib import crc32
 
 from palm.ports.journal import Dialect, Statement
 from palm.runtime.user_code.envelope import CURRENT, Envelope
-from palm.tasks.transaction import listed_ids
+from palm.tasks.transaction import listed_ids, number_of
 from palm.wire.metadata import decode_metadata, encode_metadata, metadata_of
 
 MAX_SIGNERS = 100
@@ -64,13 +64,13 @@ class Enqueuers(NamedTuple):
         statements: list[Statement] = []
         for enqueuer in self.ids:
             if steps := [id for id in ids if enqueuer in id and id != enqueuer]:
-                number_of = "(SELECT number FROM palm_tasks WHERE namespace = ? AND id = {})".format
                 sql = (
                     f"INSERT INTO palm_task_parents (task, parent) SELECT task, -step FROM (SELECT {number_of('?')} "
                     f"AS task, {number_of('listed.value')} AS step FROM {listed_ids(dialect, '?')}) AS found "
                     "WHERE task IS NOT NULL AND step IS NOT NULL ORDER BY step ON CONFLICT DO NOTHING"
                 )
-                statements.append((sql, [namespace, enqueuer, namespace, json.dumps(steps, ensure_ascii=False)]))
+                listed = json.dumps(steps, ensure_ascii=False)
+                statements.append((sql, [namespace, enqueuer, enqueuer, namespace, listed]))
         return statements
 
 

@@ -26,7 +26,7 @@ from palm.tasks.notices import work_channel
 from palm.tasks.records import parse_queue
 from palm.tasks.requests import EnqueueOptions, NewTask, Statement
 from palm.tasks.states import IS_PAST_KEEP
-from palm.tasks.transaction import TaskTransaction, listed_ids
+from palm.tasks.transaction import TaskTransaction, listed_ids, number_of
 from palm.wire.metadata import headers_without_tracing
 
 MAX_HELD_S = 10.0
@@ -133,8 +133,8 @@ class Insertion:
         assert self._request.enqueuers is not None, "the user has chosen the ids"
         enqueuer = next(iter(self._request.enqueuers.ids), "")
         is_single = len(self.given_ids) == 1
-        ids = self.given_ids[0] if is_single else json.dumps(self.given_ids, ensure_ascii=False)
-        values = [self._namespace, enqueuer, self._namespace, self._request.queue.key, time.time(), ids]
+        ids = self.given_ids * 2 if is_single else [json.dumps(self.given_ids, ensure_ascii=False)]
+        values = [self._namespace, enqueuer, enqueuer, self._request.queue.key, time.time(), self._namespace, *ids]
         return _id_lookup_sql(self._dialect, is_single), values
 
     def check_ids(self, found: Sequence[Row]) -> None:
@@ -175,7 +175,7 @@ class Insertion:
             # At this level, merely reading the rows could fail the caller's commit.
             listed += " WHERE current_setting('transaction_isolation') <> 'serializable'"
         sql = (
-            "SELECT unique_key, id, (SELECT metadata FROM palm_tasks WHERE namespace = ? AND id = found.id) AS stored "
+            f"SELECT unique_key, id, (SELECT metadata FROM palm_tasks WHERE number = {number_of('found.id')}) AS meta "
             f"FROM (SELECT listed.value AS unique_key, ({absorbing}) AS id FROM {listed}) AS found "
             f"UNION ALL SELECT NULL, ({_ID_IF_STORED}), NULL FROM {listed}"
         )
@@ -234,11 +234,12 @@ class Insertion:
 
 @cache
 def _id_lookup_sql(dialect: Dialect, is_single: bool) -> str:
-    """Return the query of `Insertion.id_lookup`. Its last parameter is one id, or else a JSON list of them."""
-    is_newer = "number > (SELECT number FROM palm_tasks WHERE namespace = ? AND id = ?)"
-    select = f"SELECT id, queue, metadata, {is_newer} AS is_newer FROM palm_tasks WHERE"
-    has_id = f"namespace = ? AND queue <> ? AND NOT {IS_PAST_KEEP} AND id ="
+    """Return the query of `Insertion.id_lookup`. It ends with one id twice, or else with a JSON list of ids."""
+    select = (
+        f"SELECT id, queue, metadata, number > {number_of('?')} AS is_newer FROM palm_tasks "
+        f"WHERE queue <> ? AND NOT {IS_PAST_KEEP} AND number"
+    )
     if is_single:
-        return f"{select} {has_id} ?"
-    numbers = f"SELECT (SELECT number FROM palm_tasks WHERE {has_id} listed.value) FROM {listed_ids(dialect, '?')}"
-    return f"{select} number IN ({numbers})" if dialect == "sqlite" else f"{select} number = ANY(ARRAY({numbers}))"
+        return f"{select} = {number_of('?')}"
+    numbers = f"SELECT {number_of('listed.value')} FROM {listed_ids(dialect, '?')}"
+    return f"{select} IN ({numbers})" if dialect == "sqlite" else f"{select} = ANY(ARRAY({numbers}))"

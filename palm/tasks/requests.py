@@ -27,6 +27,7 @@ from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
 from palm.tasks.records import Queue, queue_for
 from palm.tasks.states import IS_PAST_KEEP
+from palm.tasks.transaction import number_of
 from palm.wire.metadata import encode_metadata, headers_without_tracing
 
 KEEP_S = 7 * 86_400.0
@@ -53,7 +54,8 @@ MAX_AFTER = 100_000
 MAX_LIMIT = 10_000
 """The highest `limit`. Each task that ends makes the journal count the running tasks of its key."""
 
-_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_PAST_KEEP}"
+_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE number = {number_of('?')} AND id || '' = ? AND {IS_PAST_KEEP}"
+"""It compares the id again, because a concurrent deletion may rename the row."""
 _DELETE_ALL_EXPIRED = (
     "DELETE FROM palm_tasks WHERE number IN (SELECT (SELECT number FROM palm_tasks WHERE namespace = ? "
     f"AND id = listed.value AND {IS_PAST_KEEP}) FROM json_each(?) AS listed)"
@@ -220,7 +222,7 @@ def _delete_expired(dialect: Dialect, namespace: str, ids: list[str], now: float
     """Return the statement that frees those of the ids whose tasks are past their `keep`."""
     if dialect == "sqlite" and len(ids) > 1:
         return _DELETE_ALL_EXPIRED, [(namespace, now, json.dumps(ids, ensure_ascii=False))]
-    return _DELETE_EXPIRED, [(namespace, id, now) for id in sorted(ids)]  # in one order, to avoid a deadlock
+    return _DELETE_EXPIRED, [(namespace, id, id, id, now) for id in sorted(ids)]  # in one order, to avoid a deadlock
 
 
 def _may_be_json(payload: bytes) -> bool:

@@ -239,6 +239,15 @@ def first_column(rows: Sequence[Row]) -> list[int]:
     return [row[0] for row in rows]
 
 
+def number_of(id: str) -> str:
+    """Return the SQL for the row number of the task with this id, which it uses twice, after a namespace parameter.
+
+    The range and the order select the unique index. With an equality, a plan that PostgreSQL has made for a small table
+    can read the whole namespace through another index.
+    """
+    return f"(SELECT number FROM palm_tasks WHERE namespace = ? AND id BETWEEN {id} AND {id} ORDER BY id LIMIT 1)"
+
+
 def listed_ids(dialect: Dialect, column: str) -> str:
     """Return the SQL table `listed`, whose `value` is each id in a column that holds a JSON list."""
     each = f"json_each({column})" if dialect == "sqlite" else f"json_array_elements_text(CAST({column} AS JSON))"

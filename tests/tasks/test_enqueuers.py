@@ -11,10 +11,14 @@ from hypothesis import strategies as st
 
 import palm
 from palm.errors import HandlerFailed, NoSuchTask
-from palm.tasks.dispatch.timers import delete_past_keep
+from palm.tasks.dispatch import expiry
+from palm.tasks.dispatch.expiry import Expiry
 from palm.tasks.enqueuers import Enqueuers
+from palm.tasks.insertion import Insertion
 from palm.tasks.requests import NewTask, request_for
 from palm.testing import Simulation, simulate
+from tests.tasks.steps import on_table
+from tests.tasks.test_limits import ROWS_READ
 
 RUNS = Counter[str]()
 WORLD: dict[str, object] = {}
@@ -202,7 +206,62 @@ def test_steps_are_kept_on_postgresql(postgres_url: str) -> None:
         for task in client.tasks():
             client.task(task.id).cancel()
         with table.transaction() as tx:
-            delete_past_keep(tx, "orders")
+            Expiry("orders").delete(tx)
         assert {task.id for task in client.tasks()} == {"order-7", "order-7/a", "order-7/b"}
         order.delete()
         assert client.tasks() == []
+
+
+def test_adding_a_step_reads_few_rows_with_the_plans_of_a_new_journal(postgres_url: str) -> None:
+    request = request_for("orders.charge")._replace(enqueuers=Enqueuers(("order-7",), ("a",), {}))
+    with palm.Client(journal=postgres_url) as client:
+        client.enqueue("orders.place", id="order-7")
+        with client._tasks.table.journal.transaction() as tx:
+            for step in range(300):
+                [(before,)] = tx.execute(ROWS_READ)
+                Insertion("postgresql", "palm", request, [NewTask(f"order-7/{step}", "-", b"")] * (1 + step % 2)).run(
+                    tx
+                )
+                assert tx.execute(ROWS_READ)[0][0] - before < 50
+
+
+def test_sweeps_take_kept_steps_in_windows_and_reach_the_tasks_behind_them(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry, "WINDOW_TASKS", 20)
+    request = request_for("orders.charge")._replace(enqueuers=Enqueuers(("order-7",), ("a",), {}))
+    with palm.Client(journal=postgres_url) as client:
+        table, position, sweeps = client._tasks.table, Expiry("orders"), 0
+        client.enqueue("orders.place", id="order-7")
+        table.add(request, [NewTask(id, "-", b"") for id in [*(f"order-7/{step}" for step in range(900)), "poll"]])
+        with table.transaction() as tx:
+            tx.execute("UPDATE palm_tasks SET state = 'done', finished_at = 1, due_at = number WHERE id <> 'order-7'")
+        is_found = False
+        while not is_found and (sweeps := sweeps + 1) < 100:
+            with table.transaction() as tx:
+                [(before,)] = tx.execute(ROWS_READ)
+                is_found = tx.run(position.search(tx))
+                assert tx.execute(ROWS_READ)[0][0] - before < 200
+        with table.transaction() as tx:
+            assert not position.delete(tx)
+            assert tx.execute("SELECT COUNT(*), MAX(id) FROM palm_tasks") == [(901, "order-7/99")]
+
+
+def test_worker_deletes_the_rows_behind_kept_steps_and_then_the_steps(
+    sim: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry, "WINDOW_TASKS", 2)
+    client = sim.client()
+
+    def rows() -> int:
+        return on_table(client, lambda table: table.journal.read([("SELECT COUNT(*) FROM palm_tasks", [])]))[0][0][0]
+
+    order = client.enqueue("orders.place", [f"order-7/{step}" for step in range(12)], id="order-7")
+    sim.run(5)
+    client.enqueue("orders.charge", keep=KEEP_S).result()
+    sim.run(60)
+    assert rows() == 13
+    WORLD["order"] = "ends"
+    order.result()
+    sim.run(60)
+    assert rows() == 1

@@ -29,7 +29,7 @@ from palm.journal.urls import open_journal
 from palm.ports.journal import Journal, Transaction
 from palm.tasks import blocking, counts, explanations
 from palm.tasks.counts import Backlog
-from palm.tasks.dispatch import timers
+from palm.tasks.dispatch.expiry import Expiry
 from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
 from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.notices import work_channel
@@ -748,7 +748,7 @@ class Namespace:
                 servers = tx.run(blocking.servers_past_deadline(tx))
                 late = [number for server in servers for number in tx.run(blocking.past_deadline(tx, server))]
                 expired = blocking.expire(tx, late)
-                timers.delete_past_keep(tx, self.rng.choice(SERVERS))
+                Expiry(self.rng.choice(SERVERS)).delete(tx)
             self.dispatchers[0].settle(expired)
             self.work()
         if any(task.is_snoozed for task in self.plain.tasks):

@@ -12,7 +12,7 @@ import pytest
 import palm
 from palm.errors import BadRequest
 from palm.sim.user_code.system.import_time import EPOCH_NS
-from palm.tasks.dispatch import timers
+from palm.tasks.dispatch import expiry
 from palm.testing import Simulation, simulate
 from tests.tasks.mail import BROKEN, RUNS, Mail, ran
 
@@ -174,7 +174,7 @@ def test_finished_task_expires_and_frees_its_id(sim: Simulation) -> None:
 
 
 def test_tasks_past_their_keep_are_deleted_in_small_transactions_of_their_own(sim: Simulation, monkeypatch) -> None:
-    monkeypatch.setattr(timers, "MAX_DELETED_TASKS", 4)
+    monkeypatch.setattr(expiry, "MAX_DELETED_TASKS", 4)
     client, changes, transaction = sim.client(), [], sim.journal.transaction
     client.enqueue_many("mail.send", ["ann"] * 10, keep=5)
     kept = client.enqueue("mail.send", "bob", delay=1)

@@ -19,6 +19,7 @@ from palm.ports.journal import Statement
 from palm.tasks import blocking, conditions
 from palm.tasks.dispatch import timers
 from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.expiry import Expiry
 from palm.tasks.dispatch.sweep_timer import OLDEST_SNAPSHOT
 from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.queries import Queries, query
@@ -57,7 +58,7 @@ def probe(tx: TaskTransaction, server: str, claims: Claims, django: DjangoTasks 
         claims.later_servers(tx),
         claims.release_suspect(tx),
         conditions.decide_some(tx, 0),
-        timers.past_keep(tx, server, 1),
+        Expiry(server).search(tx),
     ]
     [(deadlines, deadline_values)] = next(blocking.servers_past_deadline(tx))
     [(unchecked, unchecked_values)] = next(blocking.unchecked(tx, 0))

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Callable, Collection
 
 from palm.tasks import blocking, conditions
-from palm.tasks.dispatch import timers
+from palm.tasks.dispatch.expiry import Expiry
 from palm.tasks.queries import Queries, together
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
@@ -28,6 +28,7 @@ class Settler:
         """The servers that may have waiting tasks whose time to start has passed. They include other servers, which
         may be down while this one has the tasks that run after a failure.
         """
+        self._expiry = Expiry(server)
         self._must_delete = False
         """Whether there may be finished tasks whose retention period has passed."""
 
@@ -46,14 +47,13 @@ class Settler:
 
     def search(self, tx: TaskTransaction) -> Queries[None]:
         """Find the work that no notice has announced."""
-        (decided, self._undecided_from), unchecked, self._late_servers, old = yield from together(
+        (decided, self._undecided_from), unchecked, self._late_servers, self._must_delete = yield from together(
             conditions.decide_some(tx, self._undecided_from),
             blocking.unchecked(tx, 0),
             blocking.servers_past_deadline(tx),
-            timers.past_keep(tx, self._server, 1),
+            self._expiry.search(tx),
         )
         self._check_from = min([*decided, *unchecked], default=None)
-        self._must_delete = bool(old)
 
     def work(self, numbers: Collection[int]) -> None:
         """Settle these tasks, whose outcomes were just stored, and do a batch of each kind of other work."""
@@ -61,7 +61,7 @@ class Settler:
             self._settle(numbers)
         if self._must_delete:
             with self._transaction() as tx:
-                self._must_delete = timers.delete_past_keep(tx, self._server)
+                self._must_delete = self._expiry.delete(tx)
 
     def _settle(self, numbers: Collection[int]) -> None:
         """Act on the state of these tasks, and on one batch each of the unchecked and the late tasks."""

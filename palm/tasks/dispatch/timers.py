@@ -1,6 +1,7 @@
 """The SQL for the things that happen to a server's tasks at a certain time.
 
-The column `due_at` is the time at which a delayed task becomes ready, or at which a finished task is deleted.
+The column `due_at` is the time at which a delayed task becomes ready, or at which a finished task expires. See
+`palm.tasks.dispatch.expiry` for the latter.
 """
 
 from __future__ import annotations
@@ -12,25 +13,13 @@ from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.snoozes import Snoozes
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
-from palm.tasks.states import FINAL_STATES, IS_SNOOZED, is_not_needed
+from palm.tasks.states import IS_SNOOZED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
-
-MAX_DELETED_TASKS = 500
-"""The maximum number of tasks that one transaction deletes."""
-
-FAILED_ROW_S = 300.0
-"""How long the row of a failed task stays in the table whatever its `keep`, so that monitoring sees the failure."""
 
 SNOOZED_POLL_S = 0.5
 """How often to look whether the tasks ahead of a snoozed one are gone. No notice says that another has claimed them."""
 
 _OF_SERVER = "FROM palm_tasks WHERE namespace = ? AND server = ?"
-
-_IS_NOT_NEEDED = is_not_needed(
-    "enqueuer.due_at > ? OR EXISTS (SELECT 1 FROM palm_task_parents "
-    "WHERE parent IN (enqueuer.number, -enqueuer.number) AND task <> enqueuer.number)"
-)
-"""Also frees the steps of a failed task that is past its own `keep`, unless another task may be keeping that one."""
 
 
 class DueTimer:
@@ -110,24 +99,3 @@ def _lock_due(tx: TaskTransaction, server: str, since: float) -> Queries[list[Ro
         f"AND NOT {IS_SNOOZED} ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
         [tx.namespace, server, since, tx.now],
     )
-
-
-def past_keep(tx: TaskTransaction, server: str, limit: int, lock: str = "") -> Queries[list[int]]:
-    """List finished tasks whose retention period has passed. `lock` is the query's locking clause."""
-    statements = []
-    for state in FINAL_STATES:
-        sql = (
-            f"SELECT number {_OF_SERVER} AND state = '{state}' AND due_at <= ? AND is_watched = 0 AND holder IS NULL "
-            f"AND finished_at <= ? AND {_IS_NOT_NEEDED} ORDER BY due_at LIMIT ? {lock}"
-        )
-        finished_by = tx.now - FAILED_ROW_S * (state == "failed")
-        statements.append((sql, [tx.namespace, server, tx.now, finished_by, tx.now, limit]))
-    found = yield statements
-    return [number for rows in found for (number,) in rows][:limit]
-
-
-def delete_past_keep(tx: TaskTransaction, server: str) -> bool:
-    """Delete a few of the tasks that `past_keep` lists. Returns True if there may be more."""
-    numbers = tx.run(past_keep(tx, server, MAX_DELETED_TASKS, tx.skip_locked))
-    tx.defer_for_tasks("DELETE FROM palm_tasks WHERE number {numbers}", numbers)
-    return len(numbers) == MAX_DELETED_TASKS
