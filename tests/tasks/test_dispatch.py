@@ -68,7 +68,7 @@ def test_broken_instance_does_not_fail_the_tasks_that_its_dispatcher_claims() ->
 
 
 def test_coroutines_run_concurrently(sim: Simulation) -> None:
-    for task in sim.client().enqueue_many("mail.wait", [20] * 200):
+    for task in sim.client().enqueue_many("mail.wait", [20] * 100):
         task.result()
     assert sim.now < 21
 

@@ -604,7 +604,8 @@ class Claims:
     def release_suspect(self, tx: TaskTransaction) -> Queries[None]:
         """Let the oldest suspect run, unless another one has just been let run or started. Paused ones do not count."""
         has_turn = "state IN ('ready', 'running') AND (due_at > ? OR started_at > ?)"
-        group = "state, queue, resume_stage, is_split, name"
+        # Without the concatenation, SQLite reads all of the server's tasks in the order of their states.
+        group = "state || '', queue, resume_stage, is_split, name"
         rows = yield from query(
             f"SELECT MIN(number), {group} FROM palm_tasks WHERE {_OF_SERVER} AND crashes >= {SUSPECT_CRASHES} "
             f"AND finished_at IS NULL AND (state = 'suspect' OR ({has_turn})) GROUP BY {group}",
