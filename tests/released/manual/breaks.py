@@ -151,6 +151,39 @@ def reading(function: str, files: dict[str, bytes], *, before: str, now: str, **
     return (Program(READING.format(function, files, options), before, now),)
 
 
+TWO_RUNS = f"""{FILE_JOB}
+    (sim.folder / "a.csv").write_text("id\\n1\\n")
+    rows, out = palm.Files(sim.folder / "*.csv"), palm.Files(sim.folder / "out/{{id}}.jsonl")
+    client.run("first", rows, "rows.same", into=out)
+"""
+NEW_FILE = f"""{TWO_RUNS}
+    (sim.folder / "b.csv").write_text("id\\n2\\n")
+    print("rows:", client.run("first", rows, "rows.same", into=out).ledger.sent)
+"""
+REPEATED_FILE = f"""{TWO_RUNS}
+    print("rows:", client.run("second", rows, "rows.same", into=out).ledger.sent)
+"""
+INCREMENTAL_REPLACEMENT = f"""{FILE_JOB}
+    (sim.folder / "a.csv").write_text("id\\n1\\n")
+    rows = palm.Files(sim.folder / "*.csv", incremental=True)
+    out = palm.Files(sim.folder / "{{id}}.jsonl", replace=True)
+    print("rows:", client.run("job", rows, "rows.same", into=out).ledger.sent)
+"""
+TAKEN_PRIMARY_KEY = """
+import sqlite3, palm
+from palm.testing import simulate
+
+class Rows(palm.RegisteredServer):
+    def same(self, row: dict) -> dict:
+        return row
+
+with simulate(Rows, name="rows") as sim:
+    path = sim.folder / "shop.db"
+    sqlite3.connect(path).executescript("CREATE TABLE t (id INTEGER PRIMARY KEY, n); INSERT INTO t VALUES (1, 1)")
+    table = palm.Table("t", url=f"sqlite:///{path}")
+    print("rows:", sim.client().run("job", [{"id": 1, "n": 2}], "rows.same", into=table).ledger.delivered)
+"""
+PAGE = "tests/manual/test_docs.py::test_examples_return_the_values_in_their_comments[{}]"
 ENQUEUE = """
 import contextlib, os, palm
 
@@ -164,6 +197,29 @@ REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", 
 TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
 
 BREAKS = {
+    "failed rows": Break(
+        "If your program expects failures, pass `max_failures` with a count or None",
+        failing_tests=(
+            *map(PAGE.format, ["direct-jobs", "named-jobs", "sources-and-sinks", "streams"]),
+            "tests/connectors/test_examples.py::test_the_batch_loads_its_samples_in_the_simulator",
+        ),
+    ),
+    "changed input": Break(
+        "Take it out of cron, or start an incremental job",
+        programs=(Program(NEW_FILE, before="rows: 1", now="it has finished reading, but b.csv"),),
+    ),
+    "repeated input": Break(
+        "Give each such job its own folder",
+        programs=(Program(REPEATED_FILE, before="rows: 1", now="would repeat rows"),),
+    ),
+    "incremental replacement": Break(
+        "Remove `replace=True` from incremental jobs",
+        programs=(Program(INCREMENTAL_REPLACEMENT, before="rows: 1", now="cannot be used with replace=True"),),
+    ),
+    "taken primary keys": Break(
+        "must update rows by their primary key, pass that column as `key=`",
+        programs=(Program(TAKEN_PRIMARY_KEY, before="rows: 1", now="UNIQUE constraint failed"),),
+    ),
     "no journal": Break(
         "Give the sender the journal of the workers",
         programs=(Program(ENQUEUE.format(None, 'client.enqueue("shop.ship")'), before="stored", now="no journal"),),
@@ -239,7 +295,7 @@ BREAKS = {
     ),
     "nanoseconds of times": Break(
         "Declare the field as `str`, and shorten it in the function",
-        programs=(Program(NANOSECONDS_OF_A_TIME, before="failed rows: 0", now="failed rows: 1"),),
+        programs=(Program(NANOSECONDS_OF_A_TIME, before="failed rows: 0", now="has 1 failure"),),
     ),
     "nanoseconds of durations": Break(
         "gets `duration[ns]` from new jobs",
@@ -277,6 +333,6 @@ BREAKS = {
     ),
     "enums": Break(
         "To let them reach the function, declare the column as `str`",
-        programs=(Program(VALUE_OUTSIDE_AN_ENUM, before="failed rows: 0", now="failed rows: 1"),),
+        programs=(Program(VALUE_OUTSIDE_AN_ENUM, before="failed rows: 0", now="has 1 failure"),),
     ),
 }
