@@ -44,17 +44,26 @@ class DirectRun:
     Attributes:
         job: The context with which to open the source.
         options: The options for sending.
+        has_begun: Whether an earlier run has committed a row.
         records: The source for the job's reader, which only has to queue retries.
         has_workers_busy: Set by the engine while there may be finished rows to collect.
         is_interrupted: Tells the engine to collect them.
     """
 
     def __init__(
-        self, engine: DirectEngine, threads: JobThreads, job: JobContext, options: SendOptions, *, is_read: bool
+        self,
+        engine: DirectEngine,
+        threads: JobThreads,
+        job: JobContext,
+        options: SendOptions,
+        *,
+        is_read: bool,
+        has_begun: bool,
     ) -> None:
         """`is_read` says that an earlier run has finished the input, so that only retries are left."""
         self.job = job
         self.options = options
+        self.has_begun = has_begun
         self.records = _NoRecords(threads)
         self.has_workers_busy = False
         self.is_interrupted = False

@@ -397,7 +397,12 @@ class NamedJobRunner:
             source, direct = self._spec.source, None
             if self._spec.direct is not None:
                 direct = DirectRun(
-                    self._spec.direct, shared.threads, context, self._spec.options, is_read=claim.is_read
+                    self._spec.direct,
+                    shared.threads,
+                    context,
+                    self._spec.options,
+                    is_read=claim.is_read,
+                    has_begun=job.ledger.sent > 0,
                 )
                 source = direct.records
             reader = self._create_reader(shared, claim, source)

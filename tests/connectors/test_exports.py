@@ -114,20 +114,45 @@ FRAME = pandas.DataFrame(ROWS)
 @pytest.mark.parametrize(
     ("metadata", "table"),
     [
-        ("t/_delta_log/00.json", "Delta"),
         ("t/metadata/00001-9f3c-41.metadata.json", "Iceberg"),
         ("t/metadata/v2.metadata.json", "Iceberg"),
         ("t/.hoodie/hoodie.properties", "Hudi"),
-        ("t/metadata/photo.metadata.json", None),
-        ("sibling/_delta_log/00.json", None),
+        ("t/_spark_metadata/0", "Spark"),
     ],
 )
-def test_table_is_read_with_a_warning(jobs, metadata, table):
+def test_table_with_an_unreadable_log_needs_a_glob_of_data_files(jobs, metadata, table):
+    folder = "t/data/day=1" if table == "Iceberg" else "t/day=1"
+    jobs.write(metadata, "{}")
+    jobs.write(f"{folder}/0.parquet", FRAME.to_parquet())
+    for pattern in "", "t", "t/**", folder:
+        with pytest.raises(palm.BadRequest, match=f"{table}.* table .*/in/t/, .*glob"):
+            jobs.run(pattern, name="same")
+    assert not list(jobs.folder.glob("same/*.jsonl"))
+    assert jobs.run("t/**/*.parquet", name="same") == ROWS
+    assert not jobs.warnings
+
+
+@pytest.mark.parametrize("metadata", ["t/metadata/photo.metadata.json", "sibling/_delta_log/00.json"])
+def test_other_metadata_is_not_taken_for_a_table(jobs, metadata):
     jobs.write(metadata, "{}")
     jobs.write("t/data/0.parquet", FRAME.to_parquet())
-    for pattern in "**/*.parquet", "t/*/*.parquet":
-        assert jobs.run(pattern) == ROWS
-        assert [table in text and "every data file" in text for text in jobs.warnings] == [True] * bool(table)
+    assert jobs.run("**/*.parquet") == ROWS
+
+
+@pytest.mark.parametrize(
+    ("pattern", "names"),
+    [
+        ("", ["file", "partition", "plain"]),
+        ("*/*.csv", ["partition", "plain"]),
+        ("_impala_insert_staging", ["staged"]),
+        ("**/_impala*/*.csv", ["staged"]),
+    ],
+)
+def test_folder_with_an_underscore_is_skipped_unless_it_is_a_partition_or_named(jobs, pattern, names):
+    folders = {"staged": "_impala_insert_staging/", "partition": "_year=2024/", "plain": "a_b/", "file": "_"}
+    for name, folder in folders.items():
+        jobs.write(f"{folder}0.csv", f"name\n{name}\n")
+    assert [row["name"] for row in jobs.run(pattern)] == names
 
 
 def test_only_a_missing_column_is_reported_once_even_on_a_later_night(jobs):

@@ -6,13 +6,14 @@ import logging
 import os
 from functools import cache, partial
 from itertools import takewhile
-from typing import Any, Callable, ClassVar, Mapping, Sequence, get_args
+from typing import Any, Callable, ClassVar, Mapping, NamedTuple, Sequence, get_args
 
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
 from palm.connectors.files.sink.file_sink import FileSink
 from palm.connectors.files.source.blank_files import are_blank
 from palm.connectors.files.source.column_options import check_column_options, warn_of_unused_types
+from palm.connectors.files.source.current_files import CurrentFiles
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.finished_files import FindRepeated
@@ -20,7 +21,7 @@ from palm.connectors.files.source.incremental_source import IncrementalSource
 from palm.connectors.files.source.input_checks import find_changed_input, find_repeated_input, find_skipped_input
 from palm.connectors.files.source.recording_source import RecordingSource
 from palm.connectors.files.source.repeated_input import Folder, ReadJournal
-from palm.connectors.files.source.table_warning import warn_of_tables
+from palm.connectors.files.source.stored_input import load_history
 from palm.connectors.files.storage.concurrency import BackgroundCall
 from palm.connectors.files.storage.locations import (
     FileInfo,
@@ -59,7 +60,8 @@ class Files(FileConnector):
 
     As a source, it reads the matching files in the order of their names, and sends each record as a message. Rows of
     CSV and Parquet files become JSON objects. A record that cannot be parsed is counted as a failed message, and the
-    other records are unaffected. Blank lines are skipped.
+    other records are unaffected. Blank lines are skipped. Of a Delta Lake table, it reads the current files, which
+    needs the extra `delta`.
 
     As a sink, it writes one file when the job ends. If the path contains `{id}`, the sink instead writes one file for
     each batch of results while the job runs. With `{id}` and `format="whole"`, the sink writes one file for each
@@ -255,7 +257,7 @@ class Files(FileConnector):
     def read(self, position: Any) -> Batch | None:
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
-            self._source = _open_source(self)
+            self._source = _open_source(self, has_begun=position is not None)
         return self._source.read(position)
 
     @property
@@ -322,6 +324,15 @@ class Files(FileConnector):
         self._sink.finish()
 
 
+class SourceState(NamedTuple):
+    """Internal: whether a source has begun, and its place in the journal. A source inside another has no `read`."""
+
+    has_begun: bool
+    job: int = 0
+    source_index: int = 0
+    read: ReadJournal | None = None
+
+
 class FilesInternals:
     """Internal: the parts of a `Files` that a direct job needs. They are not attributes of `Files`, because those could
     collide with a subclass's own.
@@ -352,22 +363,22 @@ class FilesInternals:
         """The implementation of the sink, or None unless the `Files` is open as a sink."""
         return self._files._sink
 
-    def list_input(self) -> tuple[Location, list[FileInfo]]:
+    def list_input(self, state: SourceState) -> tuple[Location, list[FileInfo]]:
         """Return the location and the files of an open source. Raises BadRequest if a sink would overwrite one."""
-        return self._check_listing(*self._list_files())
+        return self._check_listing(state, *self._list_files())
 
     def find_skipped(self, location: Location, job: int, read: ReadJournal) -> FindRepeated:
         """Return the function that finds the files which an open incremental source must skip."""
         return partial(find_skipped_input, location, _added_folders(self._files._sinks), job, read)
 
-    def start_listing(self, sinks: Sequence[Files]) -> Callable[[], tuple[Location, list[FileInfo]]]:
+    def start_listing(self, sinks: Sequence[Files]) -> Callable[[SourceState], tuple[Location, list[FileInfo]]]:
         """Begin to list a bucket while the sinks are being opened. Call the result instead of `list_input`."""
         if not is_bucket_url(self.url) or self._may_change_on_opening(sinks):
             return self.list_input
         if "session" in self._files._storage_options:  # a sink may share it, and both would load its credentials
             return self.list_input
         call = BackgroundCall(self._list_files)
-        return lambda: self._check_listing(*call.result())
+        return lambda state: self._check_listing(state, *call.result())
 
     def _may_change_on_opening(self, sinks: Sequence[Files]) -> bool:
         """Whether opening the job's connectors could add or remove files of this source."""
@@ -384,21 +395,29 @@ class FilesInternals:
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
 
-    def _check_listing(self, location: Location, listing: list[FileInfo]) -> tuple[Location, list[FileInfo]]:
+    def _check_listing(
+        self, state: SourceState, location: Location, listing: list[FileInfo]
+    ) -> tuple[Location, list[FileInfo]]:
+        current = CurrentFiles(location, self._files._types.warnings, state.source_index, has_begun=state.has_begun)
+        load = partial(load_history, location, state.job, state.source_index)
+        listing = current.choose(listing, partial(state.read, load) if self.is_incremental and state.read else None)
         self._files._check_sinks(location, listing)
         self._files._palm_listed = listing
         check_column_options(self.read_options, location.url, listing)
         warn_of_unused_types(self.read_options, location.url, listing, self._files._types.warnings)
-        warn_of_tables(location, listing, self._files._types.warnings)
+        current.save()
         return location, listing
 
 
-def _open_source(files: Files) -> FileSource:
+def _open_source(files: Files, *, has_begun: bool) -> FileSource:
     internals, hinted_fields = FilesInternals(files), cache(files._hinted_fields)
     journal = files._palm_journal
     if journal is None and files._palm_is_incremental:
         raise BadRequest(f"{files} cannot be inside another source: pass it to run() or Merge, or subclass Files")
-    location, listing = internals.list_input()
+    state = (
+        SourceState(has_begun, journal.job, journal.source_index, journal.read) if journal else SourceState(has_begun)
+    )
+    location, listing = internals.list_input(state)
     arguments = location, files._options, files._types, hinted_fields, listing
     if journal is None:
         return FileSource(*arguments)

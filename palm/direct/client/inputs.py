@@ -10,6 +10,7 @@ from typing import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from palm.connectors.files.source.checksums import ReadFile
+from palm.connectors.files.source.current_files import check_not_vacuumed
 from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, Comparison, FindRepeated, FinishedFiles
 from palm.connectors.files.source.partitions import Partitions
@@ -96,6 +97,8 @@ class InputFiles:
         Raises JobChanged if the job cannot continue, and ConnectorError if the path is probably wrong.
         """
         change = InputChange()
+        if self._finished is None:
+            check_not_vacuumed(self._location, listing, lambda name: self._is_unread(os.fsencode(name), pending))
         if not listing:
             self._check_empty_listing(pending)
         if self._finished is not None:
@@ -123,13 +126,14 @@ class InputFiles:
 
     def list_again(self) -> list[FileInfo]:
         try:
-            return self._location.matches()
+            return self._location.list_input()
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{self._location.url} cannot be read: {error_text(error)}") from error
 
     def compare_during_run(self, listing: list[FileInfo], pending: Pending) -> InputChange:
         """Compare some unfinished files with a listing, after a worker has seen another version of one."""
         change = InputChange()
+        check_not_vacuumed(self._location, listing, lambda name: os.fsencode(name) in pending)
         if not listing:
             self._check_empty_listing(pending)
         listed = _by_name(listing)
@@ -152,6 +156,9 @@ class InputFiles:
 
     def _is_known(self, name: bytes) -> bool:
         return name in self._files and bool(self._files[name].version)
+
+    def _is_unread(self, name: bytes, pending: Pending) -> bool:
+        return name in pending or not self._is_known(name)
 
     def _add(self, name: bytes, change: InputChange) -> None:
         if name in self._files:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Sequence
 
-from palm.connectors.files.connector import Files, FilesInternals
+from palm.connectors.files.connector import Files, FilesInternals, SourceState
 from palm.connectors.files.formats.format_table import FORMATS, format_of
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.source_surveys import SourceSurveys
@@ -87,7 +87,7 @@ class DirectJob:
         workers.check_any_allowed()
         self._source.open(run.job)
         writes_tables = writes_tables_as_rows(context.traits.types, self._sinks)
-        location, listing = list_input()
+        location, listing = list_input(SourceState(run.has_begun, context.id, read=context.read))
         plan = Plan(context, source, location, listing, len(workers), writes_tables=writes_tables)
         file_server = self._share_files(context, location, stack)
         publisher = Publisher(context, plan, self._sinks)

@@ -181,6 +181,12 @@ class SplitSender:
         options, conventions = self._source.read_options, self._source_surveys.conventions
         kinds = {name: kind for name, kind in (conventions.types or {}).items() if name not in options.types}
         inferred = {name: NUMBER_KINDS[kind] for name, kind in kinds.items() if kind in NUMBER_KINDS}
+        names = [file_range.name for file_range in split.ranges]
+        snapshots = [
+            replace(snapshot, files=files)
+            for snapshot in conventions.snapshots
+            if (files := {name: snapshot.files[name] for name in names if name in snapshot.files})
+        ]
         return SplitRequest(
             split=split,
             prefix=self._client.prefix,
@@ -199,7 +205,7 @@ class SplitSender:
             conclusions=self._surveys.conclusions_for(split),
             survey=survey,
             known_directories=self._plan.inputs.known_directories,
-            conventions=conventions,
+            conventions=replace(conventions, snapshots=snapshots),
             old_files=self._source_surveys.old_files,
             inferred_types=list(inferred),
         )

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from palm.connectors.files.formats.headers import FileHeader
+from palm.connectors.files.storage.table_folders import Snapshot
 
 Survey = Literal["quoting", "spellings", "separators", "first header"]
 """A fact that takes extra reading: an attribute of a file's `FileDecisions`, or of the job's `Conventions`."""
@@ -37,9 +38,11 @@ class Conventions(msgspec.Struct):
         separators: The decimal separators that files with semicolons have shown.
         has_all_separators: Whether this run has searched the job's files for those.
         first_header: The header of the job's first file, once it is known.
+        snapshots: The versions of the Delta tables. A worker gets only the files of its split.
     """
 
     types: dict[str, str] | None = {}
     separators: set[str] = set()
     has_all_separators: bool = False
     first_header: FileHeader | None = None
+    snapshots: list[Snapshot] = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Callable, Container, Iterable, Mapping, NamedTuple, Protocol, Sequence
@@ -13,6 +14,7 @@ from palm.connectors.files.formats.csv_writer import CsvWriter
 from palm.connectors.files.formats.line_batches import Opener
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.storage.locations import Location
+from palm.connectors.files.storage.table_folders import Snapshot
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType, Field
 
@@ -58,6 +60,11 @@ class OpenRequest(NamedTuple):
     decisions: FileDecisions | None = None
     conventions: Conventions | None = None
     survey_files: Callable[[Survey], None] = leave_to_client
+
+    def snapshot(self) -> Snapshot | None:
+        """Return the version of the Delta table to which the file belongs, if any."""
+        snapshots = self.conventions.snapshots if self.conventions else ()
+        return next((snapshot for snapshot in snapshots if os.fsencode(self.name) in snapshot.files), None)
 
     def row_fields(self) -> Mapping[str, Field]:
         """Return the fields to which a reader of Parquet or JSON Lines fits its rows."""

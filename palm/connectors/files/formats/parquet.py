@@ -72,13 +72,17 @@ class ParquetRows:
         select: Sequence[str] | None = None,
         fields: Collection[str] = (),
         root: str = "",
+        opened: Any = None,
     ) -> None:
-        """Columns get the names of the `fields` that they fill. `root` is the path above the file's `name`."""
+        """Columns get the names of the `fields` that they fill. `root` is the path above the file's `name`.
+
+        `opened` is the `ParquetFile` for `file`, if it needs a subclass.
+        """
         pyarrow = import_pyarrow()
         from palm.connectors.files.formats.parquet_file import ParquetFile  # imports pyarrow
 
         self._name = name
-        self._file = ParquetFile(file, select, cells_in(root + name))
+        self._file: ParquetFile = opened or ParquetFile(file, select, cells_in(root + name))
         self._schema = schema = self._file.schema
         self.header: tuple[str, ...] = tuple(schema.names) if fields else ()
         names = dict(zip(schema.names, match_names(schema.names, fields), strict=True))

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from itertools import chain, islice
 from typing import Any, BinaryIO, Iterator
 
 from palm.connectors.files.formats.csv_writer import NewColumn, Rows
 from palm.connectors.files.formats.interfaces import Content, OpenRequest, Reader
 from palm.connectors.files.formats.line_batches import decode_typed_rows
-from palm.connectors.files.formats.parquet import ParquetRows, read_parquet
+from palm.connectors.files.formats.parquet import ParquetRows, import_pyarrow, read_parquet
 from palm.connectors.files.storage.column_file import open_columns
 from palm.connectors.files.storage.locations import compression_codec
 from palm.connectors.files.storage.read_ahead import small_file_bytes
-from palm.payloads.column_types import ColumnType
+from palm.payloads.column_types import ColumnType, type_of_hint
 
 _PARQUET_SIGNATURE = b"PAR1"
 _GZIP_SIGNATURE = b"\x1f\x8b"
@@ -30,9 +31,23 @@ def open_parquet(request: OpenRequest) -> Reader:
         if columns:  # it would send a request for each small read
             file = stack.enter_context(location.open_for_reading(name, decompress=False))
         file = stack.enter_context(compression_codec("gzip")(file, mode="rb"))
-    parquet = ParquetRows(name, file, request.types, options.chunk, options.select, request.row_fields(), location.root)
+    fields, opened = request.row_fields(), _open_in_table(request, file)
+    parquet = ParquetRows(name, file, request.types, options.chunk, options.select, fields, location.root, opened)
     request.types.add_source(None if options.chunk else parquet.types)
     return parquet
+
+
+def _open_in_table(request: OpenRequest, file: Any) -> Any:
+    """Return a `DeltaFile`, or None if the file does not belong to a Delta table."""
+    if (snapshot := request.snapshot()) is None:
+        return None
+    import_pyarrow()
+    from palm.connectors.files.formats.delta_file import DeltaFile  # imports pyarrow
+
+    declared = {name: field.type for name, field in (request.types.payload() or {}).items()}
+    declared |= {name: type_of_hint(hint) for name, hint in request.options.types.items()}
+    cells = snapshot.files[os.fsencode(request.name)]
+    return DeltaFile(file, request.options.select, snapshot.schema, cells, declared)
 
 
 def has_gzip_suffix(name: str) -> bool:

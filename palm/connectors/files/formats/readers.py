@@ -48,6 +48,8 @@ def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[
 def _detect_format(request: OpenRequest) -> Format | None:
     """Return the format for a file's suffix. For `.json`, the content decides between JSON Lines and one document."""
     location, name = request.location, request.name
+    if request.snapshot():  # a table that was converted from Hive has files without a suffix
+        return "parquet"
     if has_gzip_suffix(name):
         return "parquet" if is_read_as_parquet(request) else None
     inner_name = location.inner_name(name)

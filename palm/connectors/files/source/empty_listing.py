@@ -19,6 +19,8 @@ def check_empty_listing(location: Location, known_file: str, *, is_new: bool, pr
     advice = _NEW_JOB_ADVICE if is_new else ""
     if missing := location.missing_parent(known_file):
         raise ConnectorError(f"no file matches {location.url}, because {missing} does not exist{advice}")
+    if is_new and location.snapshots:
+        raise ConnectorError(f"no file matches {location.url}, because its Delta Lake table has no current rows there")
     if is_new:
         raise ConnectorError(f"no file matches {location.url}{advice}")
     if progress is not None and location.is_in_empty_directory():

@@ -20,6 +20,7 @@ from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
+from palm.connectors.files.source.current_files import check_not_vacuumed
 from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.hashed_records import as_hashed
@@ -299,9 +300,10 @@ class FileSource:
         batch with one `Unreadable` record that reports the deletion.
         """
         self._current, self._reader = Position(), None
-        files = self._location.matches() if self._unused_listing is None else self._unused_listing
+        files = self._location.list_input() if self._unused_listing is None else self._unused_listing
         self._files, self._unused_listing = files, None
         saved = self._load_position(position)
+        check_not_vacuumed(self._location, files, lambda name: (name, True) > (saved.file, saved.is_at_end))
         if not files:
             self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == NO_MORE_FILES)
         self._partitions = Partitions([file.name for file in files])

@@ -7,11 +7,13 @@ from functools import partial
 from typing import Callable, Sequence
 
 from palm.connectors.files.formats.format_table import format_of
+from palm.connectors.files.source.current_files import CurrentFiles
 from palm.connectors.files.source.full_paths import full_path_of, root_of
 from palm.connectors.files.source.repeated_input import Folder, ReadJournal, find_repeated, load_folder_writers
 from palm.connectors.files.source.stored_input import StoredInput
 from palm.connectors.files.storage.locations import FileInfo, Location, split_compression
 from palm.named_jobs.connector import FileChange, InputCheck, RepeatedFiles
+from palm.named_jobs.data_warnings import DataWarnings, stored_warnings_query
 
 ListFiles = Callable[[], tuple[Location, list[FileInfo]]]
 
@@ -23,6 +25,7 @@ def find_repeated_input(list_files: ListFiles, folders: Sequence[Folder], check:
     if not writers:
         return []
     location, listing = list_files()
+    listing = _load_choice(location, check).choose(listing)
     if check.has_begun:
         own = check.read(partial(StoredInput, location, check.job, check.source_index))
         listing = [file for file in listing if not own.has_begun(file)]
@@ -39,13 +42,20 @@ def find_skipped_input(
 
 def find_changed_input(list_files: ListFiles, sink_urls: Sequence[str], check: InputCheck) -> list[FileChange]:
     location, listing = list_files()
+    current = _load_choice(location, check)
+    listing = current.choose(listing)
     root, outputs = root_of(location), [_output_pattern(url, check.token) for url in sink_urls]
     stored = check.read(partial(StoredInput, location, check.job, check.source_index))
     return [
         FileChange(name, location.url, event)
-        for name, event in stored.find_changed(listing)
+        for name, event in stored.find_changed(listing) + current.find_changed()
         if not any(output.fullmatch(root + name) for output in outputs)  # the glob may match the job's own output
     ]
+
+
+def _load_choice(location: Location, check: InputCheck) -> CurrentFiles:
+    rows = check.read(lambda tx: tx.execute(*stored_warnings_query(check.job))) if check.has_begun else []
+    return CurrentFiles(location, DataWarnings(stored=rows), check.source_index, has_begun=check.has_begun)
 
 
 def _output_pattern(sink_url: str, token: str) -> re.Pattern[str]:

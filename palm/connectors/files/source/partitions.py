@@ -43,7 +43,7 @@ class Partitions:
         file's `header` does not.
         """
         options, conventions = request.options, request.conventions
-        cells = cells_in(request.name)
+        cells = {} if request.snapshot() else cells_in(request.name)  # a `DeltaFile` has its partition columns
         above = {} if conventions is None else cells_in(request.location.root)
         if not FORMATS[format].has_rows or not (cells or above):
             return {}

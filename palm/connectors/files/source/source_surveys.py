@@ -64,6 +64,7 @@ class SourceSurveys:
             has_read_rows = self._types.source is not None or self._options.chunk
             stored = _Stored(None if has_read_rows else {}, old_files=set(begun_files))
         self.conventions = Conventions(stored.types, stored.separators, first_header=self.headers.first)
+        self.conventions.snapshots = self._location.snapshots
         self.old_files = stored.old_files
         if stored.types == {} and (files := self._csv_files()) and self._types.takes_tables():
             self.conventions.types = self._infer_types(files)
@@ -126,6 +127,7 @@ class SourceSurveys:
         for file in files:
             known = self.conventions.types
             conventions = Conventions(dict(known) if infers_types and known is not None else None)
+            conventions.snapshots = self._location.snapshots
             found = None
             with suppress(Exception), ExitStack() as stack:  # every filesystem and decompressor has its own exceptions
                 request = OpenRequest(

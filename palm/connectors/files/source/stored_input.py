@@ -15,6 +15,7 @@ import msgspec
 
 from palm.connectors.files.job_files import url_in
 from palm.connectors.files.source.checksums import has_same_content
+from palm.connectors.files.source.current_files import History
 from palm.connectors.files.source.file_source import NO_MORE_FILES, Position, content_version, files_checksum
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import infer_root, root_of
@@ -85,6 +86,10 @@ class StoredInput:
     def has_begun(self, file: FileInfo) -> bool:
         return file.name <= self._saved.file or self._record_of(file) is not None
 
+    def unfinished_names(self) -> set[str]:
+        """Return the names of the files that may be partly read, among others."""
+        return {self._saved.file, *self._planned} - {""}
+
     def _own_name(self, file: FileInfo) -> str | None:
         """Return the name that a file has below the job's own root."""
         path = self._root + file.name
@@ -123,6 +128,14 @@ class StoredInput:
             if newer or len(earlier) >= saved.earlier_files:  # otherwise, files were only removed
                 changes += [(name, "is new or has changed") for name in newer or [f"a file before {saved.file}"]]
         return changes
+
+
+def load_history(location: Location, job: int, source_index: int, tx: Transaction) -> History:
+    """Return the files that one source of an incremental job has read."""
+    records = FinishedFiles(job, source_index, root=root_of(location))
+    records.load(tx)
+    finished, stored = set(records.listed_names()), StoredInput(location, job, source_index, tx)
+    return History(finished, finished | stored.unfinished_names())
 
 
 def _decode_position(stored: Any, merge_index: int | None) -> Position:

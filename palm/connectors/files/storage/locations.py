@@ -24,7 +24,7 @@ from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
 from palm.connectors.files.storage.s3_requests import may_have_objects
 from palm.connectors.files.storage.s3_session import use_fast_session
-from palm.connectors.files.storage.table_folders import find_tables
+from palm.connectors.files.storage.table_folders import Snapshot, find_tables
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
 from palm.named_jobs.azure_containers import CONTAINER_PATTERN, without_container
@@ -152,8 +152,14 @@ class Location:
         """The query string of a URL. It is not part of the file's name, and may hold a signature that changes."""
         self.downloaded: dict[str, bytes] = {}
         """The content of the file that is being read, by its name, if it was read ahead."""
-        self.tables: dict[str, str] = {}
+        self.tables: set[tuple[str, str]] = set()
         """The result of `find_tables` for the listings so far."""
+        self.partly_listed: set[str] = set()
+        """The paths of the directories in which those listings have asked only for names with some prefix."""
+        self.snapshots: list[Snapshot] = []
+        """The versions of the Delta tables that a source reads."""
+        self.filter_input: Callable[[list[FileInfo]], list[FileInfo]] = list
+        """Returns those of the `matches` that a source reads. `CurrentFiles` sets this and `snapshots`."""
         self.known_directories = {} if known_directories is None else known_directories
         self.serves_listed_versions = False
         """Whether `fs.cat_file` itself fails for a file that has changed, and repeats a request that breaks off."""
@@ -241,6 +247,9 @@ class Location:
                 level += subfolders
         return sorted(files.values())
 
+    def list_input(self) -> list[FileInfo]:
+        return self.filter_input(self.matches())
+
     def _search(
         self, folder: _Folder, is_match: Callable[[str], object], wants_hidden: bool
     ) -> tuple[dict[str, FileInfo], list[_Folder]]:
@@ -264,10 +273,11 @@ class Location:
         if is_flat := self.has_buckets and bool(prefix or segments[0] == "**"):
             # One listing covers all levels, and asks only for the keys that can match.
             infos = self.fs.find(self.root + directory, detail=True, **({"prefix": prefix} if prefix else {})).values()
+            self.partly_listed.update([self.root + directory] if prefix else [])
         else:
             infos = self._list(self.root + directory)
         entries = [(info["name"].removeprefix(self.root), info) for info in infos]
-        self.tables.update(find_tables(name for name, _ in entries))
+        self.tables.update(find_tables(self.root, (name for name, _ in entries)))
         folders = {name.rstrip("/") for name, info in entries if info["type"] == "directory"}
         parents = {name[: slash.start()] for name, _ in entries for slash in re.finditer("/", name)}
         markers = folders | parents  # an empty object may mark a folder
@@ -473,7 +483,11 @@ class Location:
             self.fs.mv(self.root + old, self.root + new)
 
     def names_in(self, directory: str) -> list[str]:
-        return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))
+        return self.names_at(self.root + directory)
+
+    def names_at(self, path: str) -> list[str]:
+        """Like `names_in`, for a full path, which may be above `root`."""
+        return sorted(posixpath.basename(info["name"]) for info in self._list(path))
 
     def _open_input(self, name: str) -> Any:
         return io.BytesIO(self.downloaded[name]) if name in self.downloaded else self._open(name, "rb")
