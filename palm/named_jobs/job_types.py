@@ -128,7 +128,7 @@ class JobTypes:
 
         def describe(stage: Stage) -> FunctionColumns | None:
             columns = self._columns_of(0)
-            return columns and FunctionColumns(columns.nested.get(name, {}))
+            return columns and FunctionColumns(columns.nested.get(name, {}), raw_rows=[""] * (name in columns.raw_rows))
 
         types = JobTypes(self._route, describe)
         types.warnings = self.warnings
@@ -144,6 +144,11 @@ class JobTypes:
         """Return the fields that the route's first function expects, or None if its server does not report them."""
         columns = self._columns_of(0) if self._route else FunctionColumns()
         return None if columns is None else columns.payload
+
+    def fields_to_fill(self) -> dict[str, Field]:
+        """Return the fields after which a source may rename columns. A model that parses the raw row has none."""
+        columns = self._columns_of(0) if self._route else None
+        return {} if columns is None or "" in columns.raw_rows else columns.payload
 
     def parameter(self) -> str:
         """Return `FunctionColumns.takes` for the route's first function."""

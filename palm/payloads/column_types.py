@@ -135,6 +135,13 @@ def fields_of_hint(hint: Any) -> dict[str, Field]:
     return reader.fields
 
 
+def parses_raw_rows(hint: Any) -> bool:
+    """Whether a payload's class is a pydantic model whose validator gets the row, with the keys of the file."""
+    reader = _HintReader(is_payload=True)
+    reader.read_outermost(hint)
+    return reader.parses_raw_rows
+
+
 def type_of_values(values: Sequence[Any]) -> ColumnType:
     """Return the common type of Python values, as they are encoded without a type hint."""
     classes = dict.fromkeys(map(type, values))  # not a set, whose order would change that of a row's columns
@@ -219,10 +226,12 @@ class _HintReader:
 
     Attributes:
         fields: The fields of the outermost class.
+        parses_raw_rows: Whether that class has a validator that runs before its fields are read.
     """
 
     def __init__(self, *, is_payload: bool) -> None:
         self.fields: dict[str, Field] = {}
+        self.parses_raw_rows = False
         self._is_payload = is_payload
         self._binary = "binary"
         """The type of `bytes` in the class that is being read."""
@@ -302,6 +311,8 @@ class _HintReader:
         if self._is_payload and depth == 0:  # a column with such a name is in use, and must keep it
             for key in chain.from_iterable(map(_alias_keys, model.model_fields.values())):
                 self.fields.setdefault(key, Field(None, has_default=True))
+            validators = model.__pydantic_decorators__.model_validators.values()
+            self.parses_raw_rows |= any(validator.info.mode != "after" for validator in validators)
         return struct
 
     def _pydantic_field(self, model: Any, name: str, info: Any, depth: int) -> Field:
@@ -367,3 +378,5 @@ class FunctionColumns(msgspec.Struct):
     """The fields of each field of the payload that is a class. The sources of a `Merge` need them."""
     takes: str = ""
     returns: str = ""
+    raw_rows: list[str] = []
+    """The classes for which `parses_raw_rows` holds: the keys of `nested`, and "" for the payload's own."""

@@ -123,8 +123,8 @@ def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tm
         else:
             # Limit in docs/sources-and-sinks.md: "Detection can misread a file, such as a single column whose name
             # contains `|`, so pass `delimiter` if you know it."
-            # Limit in docs/sources-and-sinks.md: "With other delimiters, `1.250` has a decimal point if nothing in the
-            # file suggests decimal commas, except in an `int` column, where it fails."
+            # Limit in docs/sources-and-sinks.md: "With other delimiters, it has a decimal point unless something
+            # suggests decimal commas, but fails in an `int`."
             assert new in (old, right)
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 
+import msgspec
 import pandas
 import pyarrow
 import pyarrow.parquet
@@ -59,7 +60,34 @@ class Aliased(pydantic.BaseModel):
     unit_price: float = pydantic.Field(0, validation_alias=pydantic.AliasChoices("UnitPrice", "cost"))
 
 
+class Migrated(pydantic.BaseModel):
+    id: int
+    unit_price: float = 0
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def read_old_names(cls, row):
+        return {"id": row["id"], "unit_price": row.get("unitPrice") or row.get("cost", 0)}
+
+
+class Click(msgspec.Struct, tag=True):
+    id: int
+    url: str
+    button: str = "left"
+
+
+class Purchase(msgspec.Struct, tag=True):
+    id: int
+    cents: int
+
+
 class Shop(palm.RegisteredServer):
+    def migrated(self, order: Migrated) -> Order:
+        return Order(order.id, order.unit_price)
+
+    def action(self, action: Click | Purchase) -> Order:
+        return Order(action.id)
+
     def order(self, order: Order) -> Order:
         return order
 
@@ -77,6 +105,10 @@ class Shop(palm.RegisteredServer):
 
     def table(self, table: pyarrow.Table) -> pyarrow.Table:
         return table
+
+
+class RebatedShop(palm.RegisteredServer):
+    order = Shop.with_rebate
 
 
 class Jobs:
@@ -144,6 +176,32 @@ def test_aliases_of_a_model_keep_their_columns(jobs):
     assert jobs.column("unit_price", "aliased") == [1.5, 2.5]
 
 
+def test_model_that_parses_the_raw_row_gets_the_names_of_the_file(jobs):
+    for number, suffix in enumerate(["csv"] * 3):
+        jobs.write(f"1{number}.{suffix}", [{"id": number, "unitPrice": 1.5}])
+        jobs.write(f"2{number}.{suffix}", [{"id": number + 3, "cost": 2.5}])
+    assert jobs.column("unit_price", "migrated") == [1.5] * 3 + [2.5] * 3
+
+
+def test_file_with_another_class_of_a_union_has_no_renamed_column(jobs):
+    jobs.write("1.jsonl", [{"type": "Click", "id": 1, "url": "/", "button": "right"}])
+    jobs.write("2.jsonl", [{"type": "Purchase", "id": 2, "cents": 5, "currency": "EUR"}])
+    assert jobs.column("id", "action") == [1, 2]
+    jobs.write("3.jsonl", [{"type": "Click", "id": 3, "url": "/", "btn": "right"}])
+    with pytest.raises(ConnectorError, match="'button'.*'btn'"):
+        jobs.run("action")
+
+
+def test_refused_job_continues_once_the_function_has_the_new_field(jobs, sim):
+    jobs.write("1.csv", "id,discount\n1,2\n")
+    jobs.write("2.csv", "id,rebate\n2,3\n")
+    with pytest.raises(ConnectorError, match="To accept"):
+        jobs.run(name="sales")
+    sim.upgrade("shop", RebatedShop)
+    sim.settle()
+    assert jobs.column("discount", name="sales") == [2, 3]
+
+
 @pytest.mark.parametrize("suffix", FORMATS)
 def test_renamed_column_is_refused_until_the_function_has_its_field(jobs, suffix):
     jobs.write(f"1.{suffix}", [{"id": 1, "discount": 2.0, "note": "x"}])
@@ -198,6 +256,7 @@ def test_later_cell_that_does_not_fit_fails_alone_and_names_types(jobs):
     jobs.write("9.csv", "id,count,price,added\n9,3,2,5\n")
     assert jobs.run("frame", name="nightly", incremental=True)[1:] == [{"id": 9, "count": 3, "price": 2, "added": 5}]
     assert ["types=" in error for error in jobs.errors] == [True] * len(misfits)
+    assert all(("or float" in error) == ("'count'" in error) for error in jobs.errors)
 
 
 @given(st.lists(st.one_of(st.integers(), st.floats(allow_nan=False, allow_infinity=False)), min_size=1))

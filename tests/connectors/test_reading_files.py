@@ -132,6 +132,10 @@ def test_the_index_column_of_pandas_gets_a_name(tmp_path: Path) -> None:
 def test_wide_encoding_without_a_mark_is_refused_until_it_is_named(name: str, encoding: str, tmp_path: Path) -> None:
     with pytest.raises(ConnectorError, match="encoding="):
         records(tmp_path / name, SALES.encode(encoding))
+    with pytest.raises(ConnectorError, match="encoding="):
+        records(tmp_path / name, f"你好{SALES}".encode(encoding.replace("32", "16")))
+    with pytest.raises(ConnectorError, match=f"no byte order mark.*'{encoding}'"):
+        records(tmp_path / name, SALES.encode(encoding), encoding=encoding[:6])
     assert records(tmp_path / name, SALES.encode(encoding), format="csv", encoding=encoding) == ROWS
 
 

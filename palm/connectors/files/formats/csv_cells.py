@@ -184,8 +184,8 @@ class CellParser:
             if self._is_inferred:
                 raise ValueError(
                     f"{cell!r:.60} in column {self._name!r} does not fit the type {NUMBER_KINDS[kind].__name__}, which "
-                    f"the job's first rows have: declare the column, as in types={{{self._name!r}: str}} or float "
-                    "(--types in palm job), in a new job"
+                    f"the job's first rows have: declare the column, as in types={{{self._name!r}: str}}"
+                    f"{' or float' * (kind == 'int64')} (--types in palm job), in a new job"
                 ) from None
             name = getattr(self._cls or NUMBER_KINDS.get(kind), "__name__", kind.removesuffix("32").removesuffix("64"))
             advice = ": name its format, as in date_format='%d/%m/%y'" if kind in ("date32", "timestamp") else ""

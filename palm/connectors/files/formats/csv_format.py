@@ -32,6 +32,7 @@ def open_csv(request: OpenRequest) -> Reader:
         decisions=request.decisions,
         conventions=request.conventions,
         survey_files=request.survey_files,
+        is_parsed_by_function=not request.types.fields_to_fill(),
         infers_types=request.types.takes_tables(),
         folder_columns=cells_in(location.root + request.name),
     )

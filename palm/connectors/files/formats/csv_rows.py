@@ -99,6 +99,7 @@ class CsvRows:
         decisions: FileDecisions | None = None,
         conventions: Conventions | None = None,
         survey_files: Callable[[Survey], None] = leave_to_client,
+        is_parsed_by_function: bool = False,
         infers_types: bool = False,
         folder_columns: Collection[str] = (),
     ) -> None:
@@ -106,7 +107,8 @@ class CsvRows:
 
         `fields` come from the type hints of the function that receives the rows, and `options.types` overrides them.
         `reopen` opens the file a second time, to look at all of it. With `infers_types`, the other columns get the
-        types of the `conventions`. See `OpenRequest` for the rest.
+        types of the `conventions`. With `is_parsed_by_function`, a column such as `userId` keeps its name in spite of a
+        field `user_id`. See `OpenRequest` for the rest.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self.text = text
@@ -159,7 +161,7 @@ class CsvRows:
         self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
         self._width = len(self._columns)
         self.header = () if options.columns else tuple(self._columns)
-        self._match_columns(fields, folder_columns)
+        self._match_columns(fields, folder_columns, is_parsed_by_function)
         self._choose_parsers(fields, self._inferred_types() if infers_types else {})
         if conventions is not None and self.delimiter == ";" and options.decimal is None:
             # A nightly job may need this after the file is gone.
@@ -307,9 +309,11 @@ class CsvRows:
 
     # -- cells --------------------------------------------------------------------------------------------------------
 
-    def _match_columns(self, hinted: Mapping[str, Field], folder_columns: Collection[str]) -> None:
-        declared, is_current = self._options.types, self._conventions is not None
-        self._columns = match_names(self._columns, {**hinted, **declared}, splits_words=is_current)
+    def _match_columns(self, hinted: Mapping[str, Field], folder_columns: Collection[str], is_raw: bool) -> None:
+        declared = self._options.types
+        self._columns = match_names(self._columns, {**hinted, **declared}, splits_words=False)
+        if self._conventions is not None:
+            self._columns = match_names(self._columns, declared if is_raw else {**hinted, **declared})
         for name in declared if self._columns else ():
             if name not in self._columns and name not in match_names(list(folder_columns), declared):
                 raise BadRequest(

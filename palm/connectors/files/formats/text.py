@@ -30,8 +30,12 @@ _READ_WHOLE = (
     "to send each file as one message, start a new job with --format whole, or format='whole' in Python "
     "(any old output stays)"
 )
-HAS_NULS = "its text has NUL characters: name the file's encoding, for example with encoding='utf-16-le'"
-_NUL_BETWEEN_LETTERS = re.compile(r"\0{0,3}[ -~](?:\0{1,3}[^\0]){2}")
+HAS_NULS = (
+    "its text has NUL characters: name the file's encoding, such as encoding='utf-16-le' if its first letter comes "
+    "before a NUL byte, or 'utf-16-be' if after one"
+)
+_NUL_BETWEEN_LETTERS = re.compile(r"\0{0,3}[ -~](?:\0{1,3}[^\0]){2}|[^\0\n]*(?:\0[ -~\r]){3}")
+"""Matches the start of UTF-16 or UTF-32 that was decoded as UTF-8."""
 _UNDECODED = re.compile("[\udc00-\udcff]")
 BLANK = " \t\r\n\xa0\x1a"
 """The characters that a line may contain and still count as blank. Ctrl-Z is included because some Windows programs end
@@ -67,10 +71,10 @@ class TextFile:
                 raise BadRequest(f"it is not text, but {kind}")
         self.name = name
         self.encoding = encoding_of(head, encoding)
-        if (codec := codecs.lookup(self.encoding).name) in ("utf-16", "utf-32"):  # these codecs insist on a mark
-            self.encoding = f"{codec}-le"
+        if head and (codec := codecs.lookup(self.encoding).name) in ("utf-16", "utf-32"):
+            raise BadRequest(f"it has no byte order mark: name the order, with encoding='{codec}-le' or '{codec}-be'")
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
-        if _NUL_BETWEEN_LETTERS.match(self.sample):  # valid UTF-8, so no line would fail
+        if _NUL_BETWEEN_LETTERS.match(self.sample) and not head.startswith(_MEDIA_SIGNATURES):  # no line would fail
             raise BadRequest(HAS_NULS)
         self._is_binary = head.startswith(_MEDIA_SIGNATURES) or "\0" in self.sample
         if head.startswith(_MEDIA_SIGNATURES) and not _UNDECODED.search(self.sample):  # no line may fail and say so

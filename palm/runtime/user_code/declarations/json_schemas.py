@@ -14,7 +14,14 @@ import msgspec
 from palm.core.kinds import Traits
 from palm.core.text.printable import encodable
 from palm.payloads.codecs import form_of, is_json, remove_from_union, unwrap_hint
-from palm.payloads.column_types import common_type, field_of_hint, fields_of_hint, kind_of, type_of_hint
+from palm.payloads.column_types import (
+    common_type,
+    field_of_hint,
+    fields_of_hint,
+    kind_of,
+    parses_raw_rows,
+    type_of_hint,
+)
 from palm.payloads.declared import StringForm
 from palm.payloads.numpy_codec import is_array
 from palm.payloads.pydantic.codec import wants_pydantic
@@ -80,11 +87,14 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
     columns |= {
         key: kind for key, kind in (("takes", _parameter_kind(payload)), ("returns", _result_kind(result))) if kind
     }
+    classes = {"": payload.type} if fields and not is_rpc else {}
     if names := [name for name, field in fields.items() if isinstance(field.type, dict)]:
         hints = parameters_of(signature.receiver, name).hints if is_rpc else _field_hints(payload.type)
-        columns["nested"] = {
-            field_name: fields_of_hint(hints[field_name]) for field_name in names if field_name in hints
-        }
+        nested = {field_name: hints[field_name] for field_name in names if field_name in hints}
+        columns["nested"] = {field_name: fields_of_hint(hint) for field_name, hint in nested.items()}
+        classes |= nested
+    if raw_rows := [key for key, hint in classes.items() if parses_raw_rows(hint)]:
+        columns["raw_rows"] = raw_rows
     return columns
 
 
