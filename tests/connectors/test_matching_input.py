@@ -177,10 +177,11 @@ def test_aliases_of_a_model_keep_their_columns(jobs):
 
 
 def test_model_that_parses_the_raw_row_gets_the_names_of_the_file(jobs):
-    for number, suffix in enumerate(["csv"] * 3):
-        jobs.write(f"1{number}.{suffix}", [{"id": number, "unitPrice": 1.5}])
-        jobs.write(f"2{number}.{suffix}", [{"id": number + 3, "cost": 2.5}])
-    assert jobs.column("unit_price", "migrated") == [1.5] * 3 + [2.5] * 3
+    for number, suffix in enumerate(FORMATS):
+        jobs.write(f"1.{suffix}", [{"id": number, "unitPrice": 1.5}])
+        jobs.write(f"2.{suffix}", [{"id": number + 3, "cost": 2.5}])
+    jobs.write("unitPrice=4/3.jsonl", [{"id": 6}])
+    assert jobs.column("unit_price", "migrated") == [1.5] * 3 + [2.5] * 3 + [4]
 
 
 def test_file_with_another_class_of_a_union_has_no_renamed_column(jobs):

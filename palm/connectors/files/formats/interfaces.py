@@ -68,7 +68,7 @@ class OpenRequest(NamedTuple):
 
     def row_fields(self) -> Mapping[str, Field]:
         """Return the fields to which a reader of Parquet or JSON Lines fits its rows."""
-        if self.conventions is None or self.options.chunk or not self.types.payload():
+        if self.conventions is None or self.options.chunk or not self.types.fields_to_fill():
             return {}
         return self.hinted_fields()
 

@@ -53,7 +53,7 @@ class Partitions:
         has_numbers = conventions is not None and conventions.types is not None and request.types.takes_tables()
         columns: dict[str, Any] = {}
         for folder, cell in (above | cells).items():
-            [column] = match_names([folder], known)
+            [column] = match_names([folder], known if request.types.fields_to_fill() else known - {*fields})
             is_wanted = folder in cells or column in (options.select or known) and column not in in_file
             if not is_wanted or options.select and folder not in options.select:
                 continue
