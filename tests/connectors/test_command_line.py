@@ -142,3 +142,13 @@ def test_a_mistake_gets_one_line_of_advice(
     assert main(argv.split()) > 0
     [line] = capsys.readouterr().err.splitlines()
     assert advice in line
+
+
+@pytest.mark.parametrize("limit", ["1", "none"])
+def test_old_output_stays_until_max_failures_accepts_the_failed_row(shell: Shell, tmp_path: Path, limit: str) -> None:
+    (tmp_path / "in.txt").write_text("2\n3\n")
+    (out := tmp_path / "out.txt").write_text("old\n")
+    command = ("letters.odd", "--name", "job", "--in", tmp_path / "in.txt", "--out", out)
+    code, _, text = shell.job(*command)
+    assert (code, out.read_text()) == (1, "old\n") and "--max-failures 1" in text
+    assert (shell.job(*command, "--max-failures", limit)[0], out.read_text()) == (0, "2\n")
