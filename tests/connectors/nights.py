@@ -287,7 +287,7 @@ class Nights:
     def _replaced_paths(self, job: Job, files: dict[str, Counter[Key]]) -> set[str]:
         """Return the files that must be gone once the job has finished. It may delete no other."""
         has_failures = job.failed or job.changes
-        if not job.replace or not job.delivered or has_failures and not job.results:
+        if not job.replace or has_failures and not job.results:  # a file with only a header is an empty result
             return set()
         paths = (files.keys() & job.earlier_paths) - self.foreign_paths
         if not self.lake.partition_by:

@@ -5,7 +5,11 @@ import os
 import sys
 from contextlib import suppress
 
+import palm
 from palm import Batch, Client, KeyedServer
+
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
+"""The options with which every release accepts failed rows."""
 
 EVENTS, KEYS = 4000, 7
 
@@ -40,5 +44,5 @@ class Numbers:
 if __name__ == "__main__":
     journal, stop, _, etcd = sys.argv[1:]
     with Client(etcd, journal=journal) as client, suppress(EOFError):
-        run = client.run("totals", Numbers(int(stop)), "totals.update", returns=dict)
+        run = client.run("totals", Numbers(int(stop)), "totals.update", returns=dict, **NO_LIMIT)
         print(json.dumps([[outcome.id, outcome.results] for outcome in run.outcomes()]))
