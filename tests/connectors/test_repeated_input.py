@@ -7,11 +7,14 @@ import os
 import shutil
 from dataclasses import dataclass
 from datetime import date
+from unittest.mock import Mock
 
+import pyarrow
 import pytest
 
 import palm
 from palm import Files, JobChanged, Merge
+from palm.connectors.files.source import repeated_input
 from palm.errors import BadRequest, TooManyFailures
 from palm.named_jobs.stored_records import RecordKind
 
@@ -28,6 +31,9 @@ class Orders(palm.RegisteredServer):
     def copy(self, order: Order) -> Order:
         assert order.id not in self.broken
         return order
+
+    def copy_all(self, orders: pyarrow.Table) -> pyarrow.Table:
+        return orders
 
     def other(self, order: Order) -> Order:
         return order
@@ -106,6 +112,33 @@ def test_new_path_content_route_or_folder_is_no_repetition(shop, caplog):
     shutil.rmtree(shop.folder / "out")
     shop.run("after the output was deleted")
     assert shop.ids() == [2, 2]
+
+
+@pytest.mark.parametrize("has_records", [True, False])
+@pytest.mark.parametrize("chunk", [None, 10])
+def test_file_without_rows_is_no_repetition(shop, has_records, chunk):
+    route = "orders.copy_all" if chunk else "orders.copy"
+    shop.put("a.csv")
+    (shop.folder / "in/b.csv").touch()
+    for day in 1, 2:
+        shop.put("c.csv", day)
+        shop.run(f"day {day}", route=route, chunk=chunk)
+        if not has_records:
+            shop.forget_records()
+    with pytest.raises(BadRequest, match="has already written c.csv of"):
+        shop.run("again", route=route, chunk=chunk)
+    assert len(list((shop.folder / "out").glob("*.jsonl"))) == 2
+
+
+def test_file_is_read_once_for_all_earlier_jobs(shop, monkeypatch):
+    for day in 1, 2, 3:
+        shop.put("today.csv", day)
+        shop.run(f"day {day}")
+    spy = Mock(wraps=repeated_input.checksum_of)
+    monkeypatch.setattr(repeated_input, "checksum_of", spy)
+    shop.put("today.csv", 4)
+    shop.run("day 4")
+    assert (spy.call_count, shop.ids()) == (1, [1, 2, 3, 4])
 
 
 def test_incremental_job_skips_the_files_of_a_backfill_and_says_so_once(shop, caplog):

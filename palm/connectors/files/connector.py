@@ -275,7 +275,7 @@ class Files(FileConnector):
             raise ConnectorError(f"{without_secrets(self._url)} cannot be read: {error_text(error)}") from error
 
     def _palm_find_repeated(self, check: InputCheck) -> list[RepeatedFiles]:
-        return find_repeated_input(FilesInternals(self)._list_files, _added_folders(check.sinks), check)
+        return find_repeated_input(FilesInternals(self)._list_files, self._options, _added_folders(check.sinks), check)
 
     def _palm_find_changed(self, check: InputCheck) -> list[FileChange]:
         sink_urls = [without_secrets(sink._url) for sink in check.sinks if isinstance(sink, Files)]

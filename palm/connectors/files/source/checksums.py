@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import zlib
 from dataclasses import fields
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.storage.locations import FileInfo, Location
@@ -60,13 +60,13 @@ def is_untouched(known: FinishedFile, file: FileInfo) -> bool:
     return not known.checksum or 0 < file.changed_at == known.changed_at
 
 
-def has_same_content(known: FinishedFile, location: Location, file: FileInfo) -> bool | None:
+def has_same_content(known: FinishedFile, file: FileInfo, compute_checksum: Callable[[FileInfo], str]) -> bool | None:
     """Whether a file has the content that was read. Returns None if only its size is known to be the same."""
     if file.size != known.read_size:
         return False
     if not known.read_checksum:
         return True if is_untouched(known, file) and known.version != _NO_VERSION else None
-    checksum = known.checksum if is_untouched(known, file) else checksum_of(location, file)
+    checksum = known.checksum if is_untouched(known, file) else compute_checksum(file)
     return checksum == known.read_checksum if are_comparable(checksum, known.read_checksum) else None
 
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from functools import partial
+from itertools import dropwhile
 from typing import Callable, Sequence
 
 from palm.connectors.files.formats.format_table import format_of
+from palm.connectors.files.read_options import ReadOptions
+from palm.connectors.files.source.blank_files import has_rows
 from palm.connectors.files.source.current_files import CurrentFiles
 from palm.connectors.files.source.full_paths import full_path_of, root_of
 from palm.connectors.files.source.repeated_input import Folder, ReadJournal, find_repeated, load_folder_writers
@@ -18,7 +21,9 @@ from palm.named_jobs.data_warnings import DataWarnings, stored_warnings_query
 ListFiles = Callable[[], tuple[Location, list[FileInfo]]]
 
 
-def find_repeated_input(list_files: ListFiles, folders: Sequence[Folder], check: InputCheck) -> list[RepeatedFiles]:
+def find_repeated_input(
+    list_files: ListFiles, options: ReadOptions, folders: Sequence[Folder], check: InputCheck
+) -> list[RepeatedFiles]:
     writers = check.read(partial(load_folder_writers, check.route, folders, check.job)) if folders else []
     if check.has_begun:  # the older jobs were checked at its start
         writers = [writer for writer in writers if writer.id > check.job]
@@ -29,7 +34,13 @@ def find_repeated_input(list_files: ListFiles, folders: Sequence[Folder], check:
     if check.has_begun:
         own = check.read(partial(StoredInput, location, check.job, check.source_index))
         listing = [file for file in listing if not own.has_begun(file)]
-    return find_repeated(location, listing, writers, check.read)
+    by_name, repeats = {file.name: file for file in listing}, []
+    for repeat in find_repeated(location, listing, writers, check.read):
+        # A file without rows repeats nothing, such as a daily export that usually has only its header.
+        names = list(dropwhile(lambda name: not has_rows(location, options, by_name[name]), repeat.names))
+        if names or repeat.is_join:  # but it does not make a join new
+            repeats.append(repeat._replace(names=names or repeat.names))
+    return repeats
 
 
 def find_skipped_input(

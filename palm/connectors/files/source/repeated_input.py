@@ -12,6 +12,7 @@ from functools import cache, partial
 from typing import Any, Callable, NamedTuple, Sequence
 
 from palm.connectors.files.job_files import folder_of, url_in
+from palm.connectors.files.source.checksums import checksum_of
 from palm.connectors.files.source.full_paths import full_path_of
 from palm.connectors.files.source.stored_input import StoredInput
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
@@ -75,11 +76,12 @@ def find_repeated(
 ) -> list[RepeatedFiles]:
     """Return those of the files that each writer has written. A file is listed only under the first such writer."""
     repeats, found = [], set[str]()
+    checksum = cache(partial(checksum_of, location))  # each day's job may have had a file of this name and size
     for writer in writers:
         if len(found) == len(files):
             break
         inputs = [read(partial(StoredInput, location, writer.id, index)) for index in range(writer.source_count)]
-        names = sorted({file.name for stored in inputs for file in stored.find_read(files)} - found)
+        names = sorted({file.name for stored in inputs for file in stored.find_read(files, checksum)} - found)
         if names and _has_output(writer):
             found.update(names)
             folder = folder_of(writer.folder.url)

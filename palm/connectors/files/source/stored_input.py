@@ -9,12 +9,13 @@ from __future__ import annotations
 import json
 import os
 from contextlib import suppress
-from typing import Any, Sequence
+from functools import partial
+from typing import Any, Callable, Sequence
 
 import msgspec
 
 from palm.connectors.files.job_files import url_in
-from palm.connectors.files.source.checksums import has_same_content
+from palm.connectors.files.source.checksums import checksum_of, has_same_content
 from palm.connectors.files.source.current_files import History
 from palm.connectors.files.source.file_source import NO_MORE_FILES, Position, content_version, files_checksum
 from palm.connectors.files.source.finished_files import FinishedFiles
@@ -62,11 +63,11 @@ class StoredInput:
             known = self._record_of(file)
             if known is None:
                 unknown.append(file)
-            elif has_same_content(known, self._location, file) is False:
+            elif has_same_content(known, file, partial(checksum_of, self._location)) is False:
                 changes.append((file.name, "has changed"))
         return sorted(changes + self._compare_with_position(unknown, listing))
 
-    def find_read(self, listing: Sequence[FileInfo]) -> list[FileInfo]:
+    def find_read(self, listing: Sequence[FileInfo], compute_checksum: Callable[[FileInfo], str]) -> list[FileInfo]:
         """Return the files of which the job has certainly read rows, with their present content."""
         saved, read = self._saved, []
         has_same_url = self._url == without_container(self._location.url) and not self._is_incremental
@@ -74,7 +75,7 @@ class StoredInput:
         has_same_earlier = has_same_url and files_checksum(earlier) == saved.earlier_checksum
         for file in listing:
             if (known := self._record_of(file)) is not None:
-                is_read = not known.failed_options and has_same_content(known, self._location, file)
+                is_read = not known.failed_options and has_same_content(known, file, compute_checksum)
             elif self._own_name(file) == saved.file:
                 is_read = bool(file.changed_at) and saved.version.startswith(f"{content_version(file)} ")
             else:
