@@ -77,7 +77,7 @@ class Files(FileConnector):
             files with an unknown suffix are split into lines instead of being read whole. A function whose parameter is
             a table gets tables instead, of 2,048 rows by default. A chunk of large records ends early: see
             docs/file-jobs.md#chunks.
-        encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
+        encoding: The encoding of text files without a byte order mark, such as `"cp1252"`. The default is UTF-8.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
         quoting: Whether quote marks enclose CSV cells (True) or are text (False). By default they enclose cells, except
@@ -88,7 +88,8 @@ class Files(FileConnector):
         select: The columns to read from Parquet files, such as `["id", "text"]`. Only for a source.
         types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
             unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
-            of the route's first function. Columns without a hint are strings.
+            of the route's first function. Columns without a hint are strings, except that a function that takes a
+            table gets numeric columns as numbers.
         decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
             numbers that can be read in two ways, such as `1,250`.
         date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
