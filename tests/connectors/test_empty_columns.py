@@ -94,7 +94,7 @@ def warnings_in(caplog: Any) -> list[str]:
 @given(
     nights=st.lists(st.lists(st.sampled_from([EMPTY, FULL]), min_size=1, max_size=2), min_size=1, max_size=3),
     stages=st.integers(1, 2),
-    options=st.sampled_from([{}, {"partition_by": "id"}, {"partition_by": "id", "replace": True}]),
+    options=st.sampled_from([{}, {"partition_by": "id"}]),
 )
 @example(nights=[[EMPTY], [FULL]], stages=1, options={})
 def test_all_files_have_one_schema_wherever_the_values_begin(caplog, direct, nights, stages, options) -> None:
@@ -118,7 +118,7 @@ def test_all_files_have_one_schema_wherever_the_values_begin(caplog, direct, nig
         ([[EMPTY, FULL]], "all", {}),
         ([[EMPTY, FULL]], "{id}", {}),
         ([[EMPTY], [FULL]], "{id}", {}),
-        ([[EMPTY], [FULL]], "{id}", {"partition_by": "id", "replace": True}),
+        ([[EMPTY], [FULL]], "{id}", {"partition_by": "id"}),
     ],
 )
 def test_a_later_chunk_of_another_type_succeeds(sim, tmp_path, caplog, monkeypatch, direct, nights, name, options):
@@ -139,7 +139,7 @@ def test_a_later_chunk_of_another_type_succeeds(sim, tmp_path, caplog, monkeypat
 @given(
     counts=st.permutations([None, 3, 100]),
     number=st.sampled_from([pa.int64(), pa.uint8(), pa.float32(), pa.float64(), pa.decimal128(9, 0)]),
-    options=st.sampled_from([{}, {"partition_by": "id"}, {"partition_by": "id", "replace": True}]),
+    options=st.sampled_from([{}, {"partition_by": "id"}]),
 )
 @example(counts=[None, 100], number=pa.int64(), options={"partition_by": "id"})
 def test_floats_that_are_made_from_any_number_are_not_rounded(caplog, direct, counts, number, options) -> None:

@@ -11,7 +11,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, nullcontext
+from contextlib import closing
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cache
@@ -476,16 +476,15 @@ def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, cli
 
 
 @pytest.mark.parametrize(("key", "policy"), [("key", "compact"), ("key", "delete"), (None, "compact")])
-def test_retry_of_a_reduction_adds_a_total_unless_compaction_drops_one(broker, served, client, tmp_path, key, policy):
+def test_retry_of_a_reduction_adds_no_second_total(broker, served, client, tmp_path, key, policy):
     topic, gate = broker.topic([], config={"cleanup.policy": policy}), tmp_path / "gate"
-    is_refused = key and policy == "compact"
     rows = [{"key": 1, "gate": str(path)} for path in (tmp_path, tmp_path, gate)]
     client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key), max_failures=None)
     gate.touch()
     client.named_jobs.retry(topic)
-    with pytest.raises(BadRequest, match="keyed sink") if is_refused else nullcontext():
+    with pytest.raises(BadRequest, match="a key could get a second"):
         client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key), max_failures=None)
-    assert [json.loads(record.value())["n"] for record in broker.records(topic)] == ([2] if is_refused else [2, 1])
+    assert [json.loads(record.value())["n"] for record in broker.records(topic)] == [2]
 
 
 @pytest.mark.reaches("a source goes back", "a partition is added", "retention deletes an unread record")

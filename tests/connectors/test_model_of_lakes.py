@@ -64,7 +64,7 @@ class History:
         nightly_is_direct, lake.direct = lake.direct, self.rng.random() < 0.5
         assert lake.run(name, source, folder, replace=True) == []
         lake.direct = nightly_is_direct
-        # Limit in docs/file-jobs.md: "The journal forgets the files of a job that is deleted"
+        # Limit in docs/file-jobs.md: "The journal forgets the files of a job that is deleted."
         if self.rng.random() < 0.4 and not self.has_backfilled_input:
             lake.client.named_jobs.delete(name)
         lake.sim.run(1)

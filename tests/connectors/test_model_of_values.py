@@ -237,7 +237,8 @@ def check_job(sim, rng, column, *, is_direct, is_folder):
 
     stored = stored_values(root / "out", column, shape)
     sent = ordinary | others
-    assert stored == {id: expected_value(column, sent[id]) for id in stored}, function
+    missing_values = {id for id, value in sent.items() if str(value) == "NaN" and stored.get(id, value) is None}
+    assert stored == {id: None if id in missing_values else expected_value(column, sent[id]) for id in stored}, function
     failures = [str(failure.error) for failure in client.named_jobs.failures(name)]
     missing = sent.keys() - stored.keys()
     assert len(failures) == len(missing)

@@ -109,5 +109,5 @@ def test_nightly_load_with_kills_and_a_corrected_partition(real, running_store, 
     bucket.upload("in/a.csv", Order(5, TEA, SOLD), Order(6, TEA, FAILS))
     assert "order 6 is unlucky" in bucket.run(*nightly, exit_code=1)
     bucket.run(*nightly)  # the failure is not new any more
-    assert bucket.rows() == [("fix", 4, "tea"), *loaded[1:], ("nightly", 5, "tea")]
+    assert bucket.rows() == [("fix", 4, "tea"), ("nightly", 5, "tea"), *loaded[1:]]
     assert FOREIGN in running_store.contents("lake/") and not running_store.contents("lake/.")

@@ -47,6 +47,7 @@ def test_refused_job_writes_nothing_and_still_warns_in_its_next_run(s3, client, 
         client.run(name, s3.files("team/in"), "letters.echo", into=s3.files("out/{id}.jsonl"))
 
     run("first")
+    client.named_jobs.delete("first")  # PALM can then only warn about repeated input
     before = s3.contents("")
     s3.refusal = lambda request: request.method == "PUT" and 403
     with pytest.raises(ConnectorError):

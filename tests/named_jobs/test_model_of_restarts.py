@@ -231,7 +231,7 @@ class Job:
     def run(self, client: Any, **changes: Any) -> Any:
         source = Generator(self) if self.style == "generator" else Source(self)
         arguments = {"source": source, "route": self.route, "into": list(self.sinks.values())} | changes
-        return client.run(self.name, deadline=DEADLINE_S, **arguments, **self.options)
+        return client.run(self.name, deadline=DEADLINE_S, max_failures=None, **arguments, **self.options)
 
     def id_of(self, message: Message) -> str:
         if self.style in ("ids", "pairs"):

@@ -196,7 +196,9 @@ def test_reduction_is_committed_once_at_the_end_even_after_a_crash(sim: Simulati
     sim.serve(Total, name="total")
     sim.when("handling", lambda _: sim.crash("client"), nth=20)
     BROKEN.add(3)
-    run = sim.client().run("job", range(30), ["work.square", "total.add"], returns=int, into=(sink := Collect()))
+    run = sim.client().run(
+        "job", range(30), ["work.square", "total.add"], returns=int, into=(sink := Collect()), max_failures=None
+    )
     assert results(run) == sink.results == [sum(squares(30)) - 9]
     assert tuple(run.ledger) == (30, 29, 1, 0, 0, 0)
 

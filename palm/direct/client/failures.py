@@ -96,6 +96,8 @@ class EndedRows:
         errors = [(key.id, self._error_of(key, None)) for key in self.failed_keys if not key.rejected]
         if errors:
             save_failed_results(tx, self.job, [*load_failed_keys(self.job, tx), *errors])
+            # As in an ordinary reduction, no row counts as delivered unless every key has a result.
+            tx.execute("UPDATE palm_jobs SET delivered = 0 WHERE id = ?", [self.job])
         for key in self.failed_keys:
             for sink, reason in key.rejected.items():
                 rejection = MessageResults(None, key.id, key.payload), ResultRejected(reason)

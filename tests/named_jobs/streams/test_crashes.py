@@ -28,7 +28,7 @@ class Gated(Paced):
         return super().read(position) if (position or 0) < int(Path(sys.argv[2]).read_text() or 0) else []
 
 with Client(sys.argv[-1], journal=sys.argv[1]) as client:
-    client.run("clicks", Gated(clicks({COUNT}, users=40), 0.002), ROUTE)
+    client.run("clicks", Gated(clicks({COUNT}, users=40), 0.002), ROUTE, max_failures=None)
 """
 """A client whose source stays open and quiet at the position that the test writes to a file."""
 
@@ -38,7 +38,7 @@ def test_every_kill_around_a_commit_or_a_call_leaves_exact_state_and_windows(sim
     sim.serve(Users, name="users")
     sim.serve(Minutes, name="minutes")
     events, client = [Click("ann", 1, 0), Click("ann", 100, 1), Click("ann", 2, 2)], sim.client()
-    client.run("clicks", events, ROUTE)
+    client.run("clicks", events, ROUTE, max_failures=None)
     assert observed(client, "clicks") == serial(events)
 
 

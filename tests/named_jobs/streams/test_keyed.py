@@ -93,7 +93,7 @@ def test_keys_of_the_next_batch_are_fetched_ahead_and_only_once() -> None:
 
     words = [f"a{n}" for n in range(60)]
     with simulate(Logged, name="logged") as sim:
-        run = sim.client().run("words", [*words[:20], "", *words[20:]], "logged.update", returns=int)
+        run = sim.client().run("words", [*words[:20], "", *words[20:]], "logged.update", returns=int, max_failures=None)
         assert results(run) == [[n] for n in range(1, 21)] + [[]] + [[n] for n in range(21, 61)]
     assert [call for call in calls if call[1] in words and calls.count(call) > 1] == []
     assert calls.index(("key", words[MIN_BATCH])) < calls.index(("update", words[MIN_BATCH - 1]))

@@ -160,7 +160,7 @@ def test_expired_keys_leave_nothing_in_the_journal():
     with simulate(EventAlarms, name="alarms") as sim:
         sim.client().run("job", [[str(n), n] for n in range(100)], "alarms.set", max_failures=None)
         with sim.journal.transaction(read_only=True) as tx:
-            assert tx.execute("SELECT count(*) FROM palm_stream_states WHERE stage NOT IN (-100)") == [(1,)]
+            assert tx.execute("SELECT count(*) FROM palm_stream_states WHERE stage NOT IN (-100, -131)") == [(1,)]
 
 
 def test_results_of_timers_feed_windows_and_their_failures_are_retried():

@@ -202,6 +202,7 @@ BREAKS = {
         failing_tests=(
             *map(PAGE.format, ["direct-jobs", "named-jobs", "sources-and-sinks", "streams"]),
             "tests/connectors/test_examples.py::test_the_batch_loads_its_samples_in_the_simulator",
+            "tests/connectors/test_examples.py::test_a_bucket_of_csv_files_is_loaded_into_a_table",
         ),
     ),
     "changed input": Break(
@@ -222,7 +223,9 @@ BREAKS = {
     ),
     "no journal": Break(
         "Give the sender the journal of the workers",
-        programs=(Program(ENQUEUE.format(None, 'client.enqueue("shop.ship")'), before="stored", now="no journal"),),
+        programs=(
+            Program(ENQUEUE.format(None, 'client.enqueue("shop.ship")'), before="stored", now="BadRequest: no journal"),
+        ),
     ),
     "ids of other routes": Break(
         "Give each route its own ids",
@@ -230,7 +233,7 @@ BREAKS = {
     ),
     "unnamed schedules": Break(
         "Give names to schedules that one client stores with the same route and payload",
-        programs=(Program(ENQUEUE.format("tasks.db", TWO_TIMES), before="stored", now="give each a name"),),
+        programs=(Program(ENQUEUE.format("tasks.db", TWO_TIMES), before="stored", now="BadRequest: the schedule"),),
     ),
     "older names": Break(
         "Replace the older names of `palm.testing`",
@@ -329,6 +332,7 @@ BREAKS = {
     ),
     "formulas": Break(
         "pass `spreadsheet=False` or `--no-spreadsheet`",
+        removed=("palm.Files(spreadsheet)",),
         programs=reading("same", {"a.csv": b"sum\n=1+1"}, before="['=1+1']", now="\"'=1+1"),
     ),
     "enums": Break(

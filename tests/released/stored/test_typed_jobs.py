@@ -17,8 +17,6 @@ __all__ = ["released"]  # a fixture
 
 JOBS = Path(__file__).with_name("typed_jobs.py")
 WAIT_S = 240
-ADVICE = re.compile(r"; '\w+' is a quoted integer[^:]*, as in BigQuery's JSON: [\w ,]+ convert them in the function")
-"""The advice that follows a row's error since 0.15.0. The error itself must still be equal."""
 
 
 def report_of(folder: Path, monkeypatch: pytest.MonkeyPatch, released: str = "") -> dict:
@@ -30,7 +28,7 @@ def report_of(folder: Path, monkeypatch: pytest.MonkeyPatch, released: str = "")
         worker.wait_for("serves at", within_s=WAIT_S)
         client = deployment.start(script=script, fresh=True)
         assert client.wait(WAIT_S) == 0, client.output
-    report = ADVICE.sub("", (folder / "report.json").read_text())
+    report = (folder / "report.json").read_text()
     return json.loads(re.sub(r"instance [\w-]+", "instance", report))
 
 

@@ -91,7 +91,8 @@ def test_interrupted_write_leaves_each_row_once_after_an_upgrade(run: Run, tmp_p
 
 @pytest.mark.parametrize("release", [PREVIOUS])
 def test_interrupted_write_without_its_nan_leaves_each_row_once_after_a_rollback(run: Run, tmp_path: Path) -> None:
-    for job in interrupt_and_continue(run, tmp_path, list(product(SINKS, ["NaN"])), "new", "old"):
+    sinks = SINKS[:-1]  # a new incremental job cannot replace
+    for job in interrupt_and_continue(run, tmp_path, list(product(sinks, ["NaN"])), "new", "old"):
         assert stored_ids(job) == [0, 1, 2, 4, 5, 6, 7], job
 
 

@@ -205,7 +205,10 @@ class Job:
         if column.empty_share == 1 or file_number and self.random.random() < column.empty_share:
             return None
         if file_number in (2, 4) and self.random.random() < 0.05:
-            return None if self.format == "parquet" else self.random.choice([*column.kind.odd_cells, "many", "", None])
+            # Since 0.17.0, JSON Lines accepts the spellings of CSV, and NaN is a missing value in an optional field.
+            odd = [cell for cell in column.kind.odd_cells if not (column.is_optional and cell in ("nan", "NaN"))]
+            cells = {"parquet": [None], "jsonl": ["many", None], "csv": [*odd, "many", "", None]}
+            return self.random.choice(cells[self.format])
         return self.random.choice(column.kind.values) if file_number else column.kind.values[0]
 
     def run(self, client, folder):

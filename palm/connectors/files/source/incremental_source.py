@@ -62,12 +62,6 @@ class IncrementalSource(RecordingSource):
             files, rows = list(map(self._as_read, ended)), sum(file.records for file in ended)
             self._journal.commit_with_batch(partial(self._finished.add, files=files, rows=rows))
 
-    def _describe(self, listed: FileInfo) -> FileInfo:
-        if listed.name in self._location.downloaded:
-            return listed
-        # An upload may have finished since the listing. The next run must not take that for a change.
-        return self._location.file_info(listed.name) or listed
-
     def _restore(self, position: Any) -> Batch | None:
         """Choose the files and seek to `position`. Returns a batch with a failure for each changed file, if any."""
         self._current, self._reader, self._next_file, self._opened = Position(), None, 0, {}

@@ -96,8 +96,10 @@ class RecordingSource(FileSource):
         self._opened[encodable(file.name)] = OpenedFile(file, checksum_of(self._location, file))
 
     def _describe(self, listed: FileInfo) -> FileInfo:
-        """Return the details of a file that may have changed since the listing, unless that costs a request."""
-        return (self._location.file_info(listed.name) if self._location.is_local else None) or listed
+        if listed.name in self._location.downloaded:
+            return listed
+        # An upload may have finished since the listing. The next run must not take that for a change.
+        return self._location.file_info(listed.name) or listed
 
     def _restore(self, position: Any) -> Batch | None:
         self._opened = {}
