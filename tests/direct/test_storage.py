@@ -128,7 +128,7 @@ def test_one_worker_surveys_a_file_for_all(sim, monkeypatch, late_row):
 
 
 def test_survey_does_not_hold_a_huge_line_in_memory(sim, monkeypatch):
-    for module in "text", "csv_rows":
+    for module in "line_formats", "text", "csv_rows":
         monkeypatch.setattr(f"palm.connectors.files.formats.{module}.MAX_PAYLOAD_BYTES", 100_000)
     (sim.folder / "in.csv").write_text(f"id,note,degrees\n1,a,1.250\n2,{'x' * 50_000_000},1\n3,c,2.5\n")
     sim.serve(Weather, name="weather", allow_files=[sim.folder])

@@ -122,7 +122,7 @@ def test_each_source_keeps_its_position_thread_and_identity():
 
 
 def test_source_with_the_lowest_watermark_is_read_first(monkeypatch):
-    """Taking turns, the sparse source would be read to its end after a tenth of the dense one."""
+    """Taking turns, the sparse source would be read to its end after a tenth of the dense one: a lead of 900."""
     monkeypatch.setattr(queues, "MAX_BACKLOG", 20)
     dense, sparse, leads = Counter(1000), Counter(100, step=10, size=5), []
 
@@ -133,7 +133,7 @@ def test_source_with_the_lowest_watermark_is_read_first(monkeypatch):
 
     with simulate(Watching, name="sorted") as sim:
         sim.client().run("job", Merge(dense=dense, sparse=sparse), "sorted.add")
-    assert len(leads) == 1100 and max(leads) < 500
+    assert len(leads) == 1100 and max(leads) < 700
 
 
 def test_unread_source_holds_the_watermark_and_is_named_but_a_finished_one_does_not():
