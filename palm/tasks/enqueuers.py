@@ -21,7 +21,7 @@ from palm.tasks.transaction import listed_ids, number_of
 from palm.wire.metadata import decode_metadata, encode_metadata, metadata_of
 
 MAX_SIGNERS = 100
-"""How many tasks of a batch call a signature names. It must fit into a message's metadata."""
+"""The largest batch call that signs its tasks. A signature must fit into a message's metadata."""
 
 _NO_SIGNERS = encode_metadata(origin="-")
 """The signature of a client, which tells its tasks from those of releases that recorded no enqueuer."""
@@ -43,7 +43,9 @@ class Enqueuers(NamedTuple):
     @property
     def signature(self) -> bytes:
         """The encoded `origin`, to be appended to a new task's metadata."""
-        return encode_metadata(origin=" ".join(self.signers[:MAX_SIGNERS])) if self.signers else _NO_SIGNERS
+        if len(self.signers) > MAX_SIGNERS:  # a partial list would refuse the repeated calls of the others
+            return b""
+        return encode_metadata(origin=" ".join(self.signers)) if self.signers else _NO_SIGNERS
 
     def is_repeat(self, id: str, route: str, stored_metadata: bytes, is_newer: bool) -> bool:
         """Whether enqueueing `id` with `route` repeats the call of an earlier run, which has stored this metadata.

@@ -131,10 +131,10 @@ class Insertion:
     def id_lookup(self) -> tuple[str, list[Any]]:
         """Return the query for the tasks that have one of the `given_ids`, but another route or priority."""
         assert self._request.enqueuers is not None, "the user has chosen the ids"
-        enqueuer = next(iter(self._request.enqueuers.ids), "")
+        enqueuers = json.dumps(self._request.enqueuers.ids, ensure_ascii=False)
         is_single = len(self.given_ids) == 1
         ids = self.given_ids * 2 if is_single else [json.dumps(self.given_ids, ensure_ascii=False)]
-        values = [self._namespace, enqueuer, enqueuer, self._request.queue.key, time.time(), self._namespace, *ids]
+        values = [self._namespace, enqueuers, self._request.queue.key, time.time(), self._namespace, *ids]
         return _id_lookup_sql(self._dialect, is_single), values
 
     def check_ids(self, found: Sequence[Row]) -> None:
@@ -235,11 +235,12 @@ class Insertion:
 @cache
 def _id_lookup_sql(dialect: Dialect, is_single: bool) -> str:
     """Return the query of `Insertion.id_lookup`. It ends with one id twice, or else with a JSON list of ids."""
+    numbers = f"SELECT {number_of('listed.value')} AS found FROM {listed_ids(dialect, '?')}"
     select = (
-        f"SELECT id, queue, metadata, number > {number_of('?')} AS is_newer FROM palm_tasks "
+        f"SELECT id, queue, metadata, number > (SELECT MIN(found) FROM ({numbers}) AS enqueuers) AS is_newer "
+        "FROM palm_tasks "
         f"WHERE queue <> ? AND NOT {IS_PAST_KEEP} AND number"
     )
     if is_single:
         return f"{select} = {number_of('?')}"
-    numbers = f"SELECT {number_of('listed.value')} FROM {listed_ids(dialect, '?')}"
     return f"{select} IN ({numbers})" if dialect == "sqlite" else f"{select} = ANY(ARRAY({numbers}))"

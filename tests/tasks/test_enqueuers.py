@@ -42,6 +42,12 @@ class Orders(palm.RegisteredServer):
         self._end()
         return [0] * len(orders)
 
+    @palm.function(batch=500)
+    def place_crowd(self, ids: list[str]) -> list[int]:
+        self.enqueue_many(WORLD["route"], [b""] * len(ids), ids=ids)
+        self._end()
+        return [0] * len(ids)
+
     def _end(self) -> None:
         if WORLD["order"] == "snoozes":
             raise palm.Snooze(5)
@@ -173,6 +179,17 @@ def test_task_repeats_its_own_enqueue_after_a_deploy(sim: Simulation, monkeypatc
     WORLD.update(route="orders.refund", order="ends")
     order.result()
     assert RUNS == {"payment-1": 1}
+
+
+def test_task_of_a_large_batch_repeats_its_own_enqueue_in_another_batch(sim: Simulation) -> None:
+    WORLD["order"] = "fails"
+    client = sim.client()
+    orders = client.enqueue_many("orders.place_crowd", [f"payment-{index}" for index in range(150)])
+    sim.run(5)
+    WORLD.update(route="orders.refund", order="ends")
+    orders[-1].replay()
+    orders[-1].result()
+    assert len(RUNS) == 150
 
 
 @pytest.mark.parametrize("owner", ["client", "task"])
