@@ -221,10 +221,17 @@ class TaskOperations:
         timeout_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
         table, warn = self.table, self._core.world.warn
         number: int | None = None
-        is_stale = False
+        is_stale = True  # until a read begins, so that the notices before it cause no second one
+
+        def read() -> tuple[float, StoredTask | JournalError, float]:
+            nonlocal is_stale
+            is_stale = False
+            return _try_read(table, id)
 
         def on_finished(text: str) -> None:
             nonlocal is_stale
+            if is_stale:
+                return
             first, _, last = text.partition(" ")
             if number is None or not (first.isdecimal() and last.isdecimal()) or int(first) <= number <= int(last):
                 is_stale = True
@@ -237,8 +244,8 @@ class TaskOperations:
         waiting = ExitStack()
         try:
             while True:
-                is_stale = False
-                read_at, stored, now = yield from self.run(partial(_try_read, table, id), wake, remaining_s)
+                is_stale = True
+                read_at, stored, now = yield from self.run(read, wake, remaining_s)
                 started_at = read_at if started_at is None else started_at
                 remaining_s = started_at + timeout_s - now
                 if isinstance(stored, JournalError):
