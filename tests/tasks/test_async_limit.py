@@ -43,6 +43,15 @@ class Reports(palm.RegisteredServer):
         child = await self.aenqueue("reports.descend", depth - 1)
         await asyncio.wait_for(child.result(), 50)
 
+    async def branch(self, way: str) -> None:
+        if not way:
+            return
+        child = await self.aenqueue("reports.branch", "")
+        if way == "gather":
+            await asyncio.gather(child.result(), child.results())
+        else:
+            await asyncio.wait([asyncio.create_task(child.result())])
+
     async def delegate(self, seconds: float) -> None:
         await (await self.aenqueue("reports.build", seconds)).result()
 
@@ -105,6 +114,38 @@ def test_tasks_that_await_tasks_of_their_own_function_do_not_count(sim: Simulati
     assert {task.state for task in parents} == {"done"} and PEAK["descend"] == 100
 
 
+@pytest.mark.parametrize("way", ["gather", "create_task"])
+def test_task_that_awaits_through_an_asyncio_task_does_not_count(sim: Simulation, way: str) -> None:
+    parents = sim.client().enqueue_many("reports.branch", [way] * 110)
+    sim.run(5)
+    assert {task.state for task in parents} == {"done"}
+
+
+def test_quick_tasks_are_claimed_ahead_and_slow_ones_behind_them_keep_the_limit(sim: Simulation, monkeypatch) -> None:
+    sizes, update = list[int](), local_runner.LocalRunner.update
+
+    def record(runner, answered, claims, *rest) -> None:
+        sizes.append(len(claims))
+        update(runner, answered, claims, *rest)
+
+    monkeypatch.setattr(local_runner.LocalRunner, "update", record)
+    client = sim.client()
+    tasks = client.enqueue_many("reports.build", [0.001] * 700 + [10] * 300)
+    sim.run(5)
+    assert max(sizes) > 200 and PEAK["build"] == 100
+    assert Counter(task.state for task in client.tasks(limit=1000)) == {"done": 700, "running": 100, "waiting": 200}
+    sim.run(30)
+    assert {task.info().attempts for task in tasks[-200:]} == {1} and tasks[-1].state == "done"
+
+
+def test_backlog_of_quick_tasks_does_not_hold_up_a_higher_priority(sim: Simulation) -> None:
+    client = sim.client()
+    low = client.enqueue_many("reports.build", [0.02] * 3000)
+    sim.run(0.2)
+    client.enqueue("reports.build", 0, priority=1).result()
+    assert low[-1].state == "waiting"
+
+
 def test_backlog_of_tasks_that_await_another_function_does_not_start_all_at_once(sim: Simulation, monkeypatch) -> None:
     monkeypatch.setattr(local_runner, "MAX_LANE_TASKS", 105)
     parents = sim.client().enqueue_many("reports.delegate", [5] * 110)
@@ -122,3 +163,20 @@ def test_limit_holds_for_stages_that_are_sent_as_messages(route) -> None:
         tasks = sim.client().enqueue_many(route if isinstance(route, list) else ["shop.forward", route], [2] * 130)
         sim.run(15)
         assert {task.state for task in tasks} == {"done"} and PEAK["build"] == 100
+
+
+def test_wait_is_not_woken_by_tasks_that_finish_before_its_read_begins(sim: Simulation, monkeypatch) -> None:
+    """The limit makes tasks finish in many small commits, while thousands of waits may be queued for a thread."""
+    client = sim.client()
+    client.enqueue("reports.build", 0.1).result()  # from now on, a wait subscribes before its first read
+    _, awaited = client.enqueue_many("reports.build", [0.1, 0.9])
+    reads, run = list[object](), client._tasks.run
+
+    def run_late(work, *rest):
+        yield 0.3
+        reads.append(work)
+        return (yield from run(work, *rest))
+
+    monkeypatch.setattr(client._tasks, "run", run_late)
+    awaited.result()
+    assert len(reads) == 2

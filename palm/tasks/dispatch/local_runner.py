@@ -77,6 +77,14 @@ class Offer(NamedTuple):
     """How many of the `tasks` have no slot, if the lane has `prefetch`."""
 
 
+class _Parked(NamedTuple):
+    """A claim that waits for room under `MAX_ASYNC_TASKS`. The scheduler would start it at once."""
+
+    claim: Claim
+    lease_until: int
+    undo_at: int
+
+
 class _LaneState:
     def __init__(self, lane: Lane, job: JobId, instance: ServerInstance) -> None:
         queue, function = lane.queue, lane.target.function
@@ -101,6 +109,7 @@ class _LaneState:
         self.has_prefetched = False
         self.ahead: list[int] = []
         """The ids of the recent `Invoke` requests that had more claims than slots."""
+        self.parked: list[_Parked] = []
         self.awaiting = Counter[int]()
         """For how many other tasks each running one is waiting, by the sequence number of its message."""
         self.awaiting_own = Counter[int]()
@@ -115,7 +124,7 @@ class _LaneState:
 
     @property
     def may_claim_ahead(self) -> bool:
-        if not self.capacity.calls or self.is_once:
+        if self.is_once or (self.capacity.rate and not self.capacity.calls):
             return False
         return self.pace.prefetch_ns > 0 or not self.options.shares_process
 
@@ -222,11 +231,15 @@ class LocalRunner:
                 by_lane.setdefault(claim.lane, set()).add(sequence)
         for lane, sequences in by_lane.items():
             self._scheduler.abandon(Abandon(self._lanes[lane].job, frozenset(sequences)))
+        for state in self._lanes.values():
+            if any(parked.claim.claim_id in claims for parked in state.parked):
+                self._undo_parked(state)
 
     def drain(self) -> None:
         """Undo the prefetched claims that have not started, so that other workers can run them at once."""
         self._is_draining = True
         for state in self._lanes.values():
+            self._undo_parked(state)
             if state.has_prefetched:
                 self._instance.leave_fast_path()
                 for invoke_id in state.ahead[::-1]:
@@ -236,6 +249,8 @@ class LocalRunner:
         """Start nothing more, and ignore further outcomes."""
         self._is_stopped = True
         self._want({})
+        for state in self._lanes.values():
+            self._undo_parked(state)
 
     def unfinished(self) -> list[tuple[Claim, bool]]:
         """Return the claims that had no outcome at `stop`, and whether each function is at-most-once. Thread-safe."""
@@ -265,8 +280,12 @@ class LocalRunner:
         """Update the requests after a change in the number of the lane's tasks."""
         if state.capacity.calls:
             self._update_request(state)
-        else:
-            self._update_in_turn(self._lanes_of[state.lane.target.function])
+            return
+        states = self._lanes_of[state.lane.target.function]
+        for other in states:
+            if other.parked and (room := self._room(other.lane.target.function)):
+                self._start_parked(other, room, 0)
+        self._update_in_turn(states)
 
     def _update_request(self, state: _LaneState) -> None:
         slots = self._slots_wanted(state)
@@ -373,15 +392,26 @@ class LocalRunner:
         tasks = state.messages(slots)
         may_claim_ahead = state.may_claim_ahead and self._host.now() >= state.in_order_until
         if may_claim_ahead and state.lane in self._wanted and not self._is_held_back(state):
-            at_once = state.messages(state.capacity.calls)
-            if ahead := state.pace.ahead(at_once, self._host.now()):
-                tasks = max(tasks, at_once + ahead - state.pace.unfinished - state.offered)
+            most = self._most_claims(state, has_turn=slots > 0)
+            tasks = max(tasks, most - state.pace.unfinished - len(state.parked) - state.offered)
         if tasks > 0:
             state.offered += tasks
             prefetched = tasks - state.messages(slots) if state.pace.prefetch_ns else 0
             state.has_prefetched |= prefetched > 0
             self.offers.append(Offer(state.lane, slots, tasks, prefetched))
             self._wake()
+
+    def _most_claims(self, state: _LaneState, *, has_turn: bool) -> int:
+        """Return how many claims the lane may have with those that it claims ahead, or 0 if it may claim none ahead."""
+        at_once = state.messages(state.capacity.calls or MAX_ASYNC_TASKS)
+        if not (ahead := state.pace.ahead(at_once, self._host.now())):
+            return 0
+        if state.capacity.calls:
+            return at_once + ahead
+        others = self._lanes_of[state.lane.target.function]
+        if not has_turn and any(other is not state and other.lane in self._wanted for other in others):
+            return 0  # parked claims take all the room that becomes free, so the others would never get a turn
+        return min(at_once + ahead + len(state.awaiting), MAX_LANE_TASKS + len(state.awaiting_own))
 
     def _check_reservations(self) -> None:
         """Free the reserved slots if the dispatcher has not used them in time, and ask for none until it is back."""
@@ -401,14 +431,10 @@ class LocalRunner:
     # -- claims -------------------------------------------------------------------------------------------------------
 
     def _start(self, state: _LaneState, claims: Sequence[Claim], slots: int, lease_until: int) -> None:
-        function, now, invokes = state.lane.target.function, self._host.now(), []
+        function, now = state.lane.target.function, self._host.now()
         if self._is_draining or not self._instance.can_run(function):
             self._end(list(map(Unstarted, claims)))
             claims = []
-        if not state.capacity.calls and len(claims) > (room := self._room(function)):
-            # Since the grant, the reservation has ended, or tasks have stopped awaiting others.
-            self._end(list(map(Unstarted, claims[room:])))
-            claims = claims[:room]
         if self._is_held_back(state):
             state.paused_until = now + FAILING_PAUSE_NS
             self._host.call_at(state.paused_until + 1_000_000, self._update_requests)
@@ -416,8 +442,43 @@ class LocalRunner:
             state.in_order_until = now + IN_ORDER_NS
         if claims:
             state.pace.prefetch_ns = self._prefetch_ns(state, claims)
-        state.pace.add(len(claims), now)
         withdraw_at = now + max(START_NS, 2 * state.pace.prefetch_ns)
+        if state.capacity.calls:
+            self._invoke(state, claims, slots, lease_until, withdraw_at)
+            return
+        state.parked += [_Parked(claim, lease_until, withdraw_at) for claim in claims]
+        self._start_parked(state, self._room(function), slots)
+        if not state.may_claim_ahead or now < state.in_order_until:
+            # Since the grant, the reservation may have ended, or tasks may have stopped awaiting others.
+            self._undo_parked(state)
+        elif claims and state.parked:
+            self._host.call_at(withdraw_at + 1_000_000, partial(self._undo_parked_if_late, state))
+
+    def _start_parked(self, state: _LaneState, count: int, slots: int) -> None:
+        if not self._instance.can_run(state.lane.target.function):
+            self._undo_parked(state)
+        starting, state.parked = state.parked[:count], state.parked[count:]
+        if not starting:
+            self._scheduler.use_slots(state.lane.target.function, slots)
+            return
+        claims = [parked.claim for parked in starting]
+        self._invoke(state, claims, slots, starting[0].lease_until, self._host.now() + START_NS)
+
+    def _undo_parked_if_late(self, state: _LaneState) -> None:
+        if state.parked and state.parked[0].undo_at <= self._host.now():
+            self._undo_parked(state)
+
+    def _undo_parked(self, state: _LaneState) -> None:
+        """Undo all of the lane's parked claims, so that none overtakes another."""
+        if state.parked:
+            self._end([Unstarted(parked.claim) for parked in state.parked])
+            state.parked = []
+
+    def _invoke(
+        self, state: _LaneState, claims: Sequence[Claim], slots: int, lease_until: int, withdraw_at: int
+    ) -> None:
+        function, now, invokes = state.lane.target.function, self._host.now(), []
+        state.pace.add(len(claims), now)
         for (tries, _), group in groupby(claims, lambda claim: (claim.failed_tries, claim.crashes)):
             invokes.append(self._invoke_for(state, list(group), tries, lease_until))
             self._host.call_at(withdraw_at, partial(self._withdraw, state, invokes[-1].invoke_id, 0))
