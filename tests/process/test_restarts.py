@@ -227,6 +227,20 @@ def test_restarts_go_on_while_old_workers_finish_their_messages(
     stop_cleanly(running)
 
 
+def test_sigterm_limits_the_drain_of_a_restarted_worker(unforked: Cluster, client: Client, tmp_path: Path) -> None:
+    marker, file = tmp_path / "running", Path(write_server(tmp_path, "one"))
+    file.write_text(f"import palm.cli.run; palm.cli.run.DEFAULT_DRAIN_S = 0.2{file.read_text()}")
+    running = unforked.serve("--name", "stopped", script=str(file))
+    with ThreadPoolExecutor() as threads:
+        export = threads.submit(client.call, "stopped.export", bytes(marker), timeout=30)
+        wait_until(marker.exists, 30, lambda: running.output)
+        assert b"is still finishing its work" in unforked.palm("restart", "stopped", "--timeout", "8").stderr
+        running.process.send_signal(signal.SIGTERM)
+        running.wait_for("gave up draining after 0.2 s")
+        running.wait()
+        assert isinstance(export.exception(), PalmError)
+
+
 def test_restart_keeps_to_an_explicit_drain(made: Cluster, client: Client, tmp_path: Path) -> None:
     marker = tmp_path / "running"
     running = made.serve("--name", "hurried", "--workers", "1", "--drain", "0.2", script=write_server(tmp_path, "one"))
