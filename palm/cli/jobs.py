@@ -136,14 +136,24 @@ def _outcomes(jobs: NamedJobs, args: argparse.Namespace) -> None:
 
 def _retry(jobs: NamedJobs, args: argparse.Namespace) -> None:
     count = jobs.retry(args.name, late=args.late)
+    job = jobs.info(args.name)
     if args.json:
         print(json.dumps({"queued": count}))
     elif not count:
         print_notice("jobs", f"the job {args.name!r} has no failed messages that can be sent again")
-    elif jobs.info(args.name).state == "running":
+    elif job.state == "running":
         print_notice("jobs", f"{count} queued; the running job will send them again")
     else:
         print_notice("jobs", f"{count} queued; to send them, repeat the command or program that ran the job")
+    if count:
+        print_notice("jobs", _repeated_stages(jobs, job))
+
+
+def _repeated_stages(jobs: NamedJobs, job: JobInfo) -> str:
+    if jobs.stream_of(job)._has_keyed_stage():
+        return "each event resumes after the last keyed stage that it has passed, and repeats the other stages since"
+    stages = ", ".join(map(str, parse_route(job.route)))
+    return f"each message starts from the first stage, which repeats any that have succeeded for it: {stages}"
 
 
 def _reset_watermark(jobs: NamedJobs, args: argparse.Namespace) -> None:

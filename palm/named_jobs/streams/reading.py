@@ -189,6 +189,10 @@ class StreamState:
             for _, id, sequence, stage, payload, error in rows:
                 yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
 
+    def _has_keyed_stage(self) -> bool:
+        with self._transaction(read_only=True) as tx:
+            return bool(tx.execute("SELECT 1 FROM palm_stream_stages WHERE job = ? LIMIT 1", [self._job]))
+
     def _table(self, tx: Transaction, stage: str | int | None) -> StateTable | None:
         index = self._index_of(tx, stage, "keyed")
         return None if index is None else StateTable(self._job, index)
