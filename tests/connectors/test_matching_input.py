@@ -21,6 +21,7 @@ import palm
 from palm.connectors.files.formats import csv_numbers
 from palm.connectors.files.formats.csv_title import count_title_lines
 from palm.connectors.files.formats.headers import match_names
+from palm.connectors.files.source.source_surveys import SourceSurveys
 from palm.errors import ConnectorError
 from tests.connectors.test_reading_files import records
 
@@ -248,10 +249,39 @@ def test_table_gets_numbers_unless_they_would_lose_digits(jobs, function):
     assert jobs.column("price", function, types={"price": str}) == ["120", "19,99"]
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "values"),
+    [
+        ("1.csv", 'id,ids\n1,"100,200"\n2,300\n', ["100,200", "300"]),
+        ("1.tsv", "id\tids\n1\t1,2\n2\t3\n", ["1,2", "3"]),
+        ("1.csv", "id;ids\n1;100,200,300\n2;3\n", ["100,200,300", "3"]),
+        ("1.csv", 'id,ids\n1,"100,200"\n2,"1,200.50"\n', [100200, 1200.5]),
+        ("1.csv", 'id,ids\n1,"100,200"\n2,"1,050,000"\n', [100200, 1050000]),
+    ],
+)
+def test_column_that_may_hold_lists_stays_text(jobs, name, text, values):
+    jobs.write(name, text)
+    assert jobs.column("ids", "frame") == values
+
+
+def test_job_that_began_with_mixed_encodings_keeps_reading_them(jobs, monkeypatch):
+    def write(name, encoding):
+        jobs.write(name, "").write_bytes(f"id,note\n{name[0]},Café\n".encode(encoding))
+
+    write("1.csv", "cp1252")
+    with monkeypatch.context() as old_release:
+        old_release.setattr(SourceSurveys, "save", lambda self: None)
+        jobs.run("frame", name="nightly", incremental=True, encoding="cp1252", types={"id": int})
+    for name, encoding in ("2.csv", "utf-8"), ("3.csv", "cp1252"), ("4.csv", "utf-8"):
+        write(name, encoding)
+        rows = jobs.run("frame", name="nightly", incremental=True, encoding="cp1252", types={"id": int})
+    assert [row["note"] for row in rows] == ["Café"] * 4
+
+
 def test_later_cell_that_does_not_fit_fails_alone_and_names_types(jobs):
     jobs.write("1.csv", "id,count,price\n1,2,0.5\n")
     jobs.run("frame", name="nightly", incremental=True)
-    misfits = ["1.5,1", "007,1", "many,1", f"{2**63},1", f"1,{2**53 + 1}", "1,01.5"]
+    misfits = ["1.5,1", "007,1", "many,1", f"{2**63},1", f"1,{2**53 + 1}", "1,01.5", '"100,200",1']
     for number, cells in enumerate(misfits, 2):
         jobs.write(f"{number}.csv", f"id,count,price,added\n{number},{cells},5\n")
     jobs.write("9.csv", "id,count,price,added\n9,3,2,5\n")

@@ -39,6 +39,7 @@ class Conventions(msgspec.Struct):
         has_all_separators: Whether this run has searched the job's files for those.
         first_header: The header of the job's first file, once it is known.
         snapshots: The versions of the Delta tables. A worker gets only the files of its split.
+        may_mix_encodings: Whether 0.16.0 began the job. That release read a UTF-8 file as such in spite of `encoding`.
     """
 
     types: dict[str, str] | None = {}
@@ -46,3 +47,4 @@ class Conventions(msgspec.Struct):
     has_all_separators: bool = False
     first_header: FileHeader | None = None
     snapshots: list[Snapshot] = []
+    may_mix_encodings: bool = False

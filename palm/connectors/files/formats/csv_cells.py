@@ -213,6 +213,8 @@ class CellParser:
         text = text.replace("\u2212", "-")
         if self._is_inferred and not keeps_digits(text, self._kind):
             raise ValueError
+        if self._is_inferred and self._kind == "int64" and "," in text:  # the sample had none, so 100,200 may be a list
+            raise ValueError
         if self._kind == "decimal" and text.lstrip("-") in ("NaN", "Infinity"):
             return Decimal(text)
         mark = self._decimal or self._decimal_separator(text)

@@ -24,6 +24,8 @@ _NUMBERS = {
     )
     for mark, other in (".,", ",.")
 }
+_NOT_A_LIST = re.compile(r",0|,[0-9]{3}\.")
+"""Matches in 1,050 and 1,200.50, but not in a list of ids such as 100,200."""
 _CODE = re.compile(r"(?m)^(?:[-+\u2212]?0[0-9]|\+[0-9]{7,}$)")
 """Matches the cells that lose something as numbers: those with leading zeros, and telephone numbers."""
 _LONG_INTEGER = re.compile(r"(?m)^[-+\u2212]?([0-9]{16,})$")
@@ -38,7 +40,11 @@ def infer_type(cells: set[str], *, allows_comma: bool) -> str:
         kind = "double"
     else:
         return "string"
-    return kind if keeps_digits("\n".join(values), kind) else "string"
+    text = "\n".join(values)
+    has_decimal_commas = allows_comma and all(map(_NUMBERS[","].fullmatch, values))
+    if "," in text and not has_decimal_commas and not _NOT_A_LIST.search(text):
+        return "string"
+    return kind if keeps_digits(text, kind) else "string"
 
 
 def keeps_digits(cells: str, kind: str) -> bool:

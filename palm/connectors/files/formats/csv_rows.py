@@ -172,8 +172,8 @@ class CsvRows:
 
     @property
     def allows_decimal_comma(self) -> bool:
-        """Whether a column of cells such as 1,5 counts as numbers. In a file with commas, they may be lists."""
-        return self._options.decimal == "," or self._options.decimal is None and self.delimiter != ","
+        """Whether a column of cells such as 1,5 counts as numbers. Without semicolons, they may well be lists."""
+        return self._options.decimal == "," or self._options.decimal is None and self.delimiter == ";"
 
     def read(self, count: int, size_bytes: int) -> Block:
         return self._without_headers(partial(self._read_rows, min(count, _BLOCK_ROWS), size_bytes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import re
 import shutil
@@ -66,7 +67,17 @@ def join_lines(records: Sequence[bytes]) -> bytes:
 def open_text(request: OpenRequest, *, any_newline: bool) -> TextFile:
     file = request.stack.enter_context(request.location.open_for_reading(request.name))
     file, head = _with_sample(request.location, request.name, file)
-    return TextFile(request.name, file, head, request.options.encoding, any_newline=any_newline)
+    encoding, conventions = request.options.encoding, request.conventions
+    if encoding and (conventions is None or conventions.may_mix_encodings) and _is_utf8_beyond_ascii(head):
+        encoding = "utf-8"
+    return TextFile(request.name, file, head, encoding, any_newline=any_newline)
+
+
+def _is_utf8_beyond_ascii(head: bytes) -> bool:
+    try:  # the last character may be cut off. UTF-16 and UTF-32 can be valid UTF-8, but have NULs
+        return b"\0" not in head and not codecs.getincrementaldecoder("utf-8")().decode(head).isascii()
+    except UnicodeDecodeError:
+        return False
 
 
 @contextmanager

@@ -35,6 +35,7 @@ class _Stored(msgspec.Struct):
     types: dict[str, str] | None = {}
     separators: set[str] = set()
     old_files: set[bytes] = set()
+    may_mix_encodings: bool = False
 
 
 class SourceSurveys:
@@ -62,9 +63,10 @@ class SourceSurveys:
             stored = msgspec.msgpack.decode(note, type=_Stored)
         elif has_begun:
             has_read_rows = self._types.source is not None or self._options.chunk
-            stored = _Stored(None if has_read_rows else {}, old_files=set(begun_files))
+            stored = _Stored(None if has_read_rows else {}, old_files=set(begun_files), may_mix_encodings=True)
         self.conventions = Conventions(stored.types, stored.separators, first_header=self.headers.first)
         self.conventions.snapshots = self._location.snapshots
+        self.conventions.may_mix_encodings = stored.may_mix_encodings
         self.old_files = stored.old_files
         if stored.types == {} and (files := self._csv_files()) and self._types.takes_tables():
             self.conventions.types = self._infer_types(files)
@@ -88,8 +90,8 @@ class SourceSurveys:
         """Store the conclusions with the next commit, which has the first rows that depend on them."""
         known = self.conventions
         known.first_header = self.headers.first or known.first_header
-        stored = msgspec.msgpack.encode(_Stored(known.types, known.separators, self.old_files), order="deterministic")
-        self._types.warnings.save_note(_NOTE, self._location.key, stored)
+        stored = _Stored(known.types, known.separators, self.old_files, known.may_mix_encodings)
+        self._types.warnings.save_note(_NOTE, self._location.key, msgspec.msgpack.encode(stored, order="deterministic"))
 
     def survey(self, survey: Survey) -> None:
         """Complete one of the conclusions, unless that has been done."""
@@ -128,6 +130,7 @@ class SourceSurveys:
             known = self.conventions.types
             conventions = Conventions(dict(known) if infers_types and known is not None else None)
             conventions.snapshots = self._location.snapshots
+            conventions.may_mix_encodings = self.conventions.may_mix_encodings
             found = None
             with suppress(Exception), ExitStack() as stack:  # every filesystem and decompressor has its own exceptions
                 request = OpenRequest(
