@@ -15,6 +15,7 @@ import pytest
 import palm
 from palm import Files, JobChanged, Merge
 from palm.connectors.files.source import repeated_input
+from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, TooManyFailures
 from palm.named_jobs.stored_records import RecordKind
 
@@ -139,6 +140,13 @@ def test_file_is_read_once_for_all_earlier_jobs(shop, monkeypatch):
     shop.put("today.csv", 4)
     shop.run("day 4")
     assert (spy.call_count, shop.ids()) == (1, [1, 2, 3, 4])
+
+
+def test_large_remote_file_is_not_downloaded_for_a_checksum(tmp_path):
+    location = Location(f"memory://{tmp_path.name}/*.csv", {}, is_output=False)
+    location.fs.pipe({f"{location.root}large.csv": bytes(2 << 20), f"{location.root}small.csv": b"id"})
+    assert [bool(repeated_input.checksum_of(location, file)) for file in location.matches()] == [False, True]
+    location.fs.rm(location.root, recursive=True)
 
 
 def test_incremental_job_skips_the_files_of_a_backfill_and_says_so_once(shop, caplog):

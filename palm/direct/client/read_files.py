@@ -68,8 +68,8 @@ class ReadFiles:
         return partial(self._records.add_begun, files=read)
 
     def _compute_checksum(self, file: FileInfo) -> str:
+        if not self._location.is_local:  # only the workers of a direct job download its files
+            return checksum_of(self._location, file) if self._location.has_buckets or self._location.is_http else ""
         checksum = checksum_of(self._location, file)
-        if not self._location.is_local:
-            return checksum
         current = self._location.file_info(file.name)  # the workers read only the listed version
         return checksum if current is not None and has_version(current, version_of(file)) else ""

@@ -33,11 +33,14 @@ class ReadFile(NamedTuple):
 def checksum_of(location: Location, file: FileInfo) -> str:
     """Return a file's checksum as `method:digest`, or "" if it has none.
 
-    A second download would double the cost of a job, so an object has one only if its ETag is a hash of its content.
+    A second download would double the cost of a job, so an object has one only if its ETag is a hash of its content,
+    and a file on another remote filesystem, such as SFTP, only if it is small.
     """
     if location.has_buckets or location.is_http:
         etag = _MD5_ETAG.fullmatch(file.etag.strip('"'))
         return f"etag{etag['parts'] or ''}:{etag['digest']}" if etag else ""
+    if not location.is_local and (file.size is None or file.size > _BLOCK_BYTES):
+        return ""
     checksum = 0
     try:
         with location.open_for_reading(file.name, decompress=False) as opened:

@@ -343,7 +343,9 @@ class Location:
 
     def file_info(self, name: str) -> FileInfo | None:
         """Return what `matches` would say about a file now, or None if it does not exist."""
-        info = self._info(os.path.realpath(self.root + name) if self.is_local else self.root + name + self._query)
+        info = self._info(self.root + name + self._query)
+        if info and info.get("islink") and self.is_local:  # resolving every path would cost more than reading it
+            info = self._info(os.path.realpath(self.root + name))
         return info and _file_info(name, info) or None
 
     def exists(self, name: str) -> bool:
