@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
 from palm.core.route import Route
-from palm.errors import ResultRejected
+from palm.errors import JobChanged, ResultRejected
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
@@ -384,6 +384,9 @@ class Connector:
 
 class FileConnector(Connector):
     """A source that reads files one after another, in the order of their names. Each file has its own watermark."""
+
+    _palm_refusal: JobChanged | None = None
+    """The reason why a run has left new input unread. The run raises it once its other work is done."""
 
     @property
     def last_file(self) -> str:

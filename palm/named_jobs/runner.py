@@ -125,6 +125,8 @@ class NamedJobRunner:
             job = self._run_until_finished()
             if self._was_read and not self._is_incremental and _reads_files(self._spec.source):
                 self._check_unchanged(job)
+            if isinstance(source := self._spec.source, FileConnector) and source._palm_refusal:
+                raise source._palm_refusal
             return job, self._report_failures(job)
         except JobChanged as error:
             raise JobChanged(

@@ -3,6 +3,7 @@
 import json
 import shutil
 import sys
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -39,7 +40,14 @@ class Sale:
 
 
 class Lake(palm.RegisteredServer):
+    is_down = False
+
     def copy(self, row: dict) -> dict:
+        return row
+
+    def fragile(self, row: dict) -> dict:
+        if self.is_down:
+            raise ConnectionError
         return row
 
     def sale(self, sale: Sale) -> Sale:
@@ -281,12 +289,74 @@ def test_continuing_job_does_not_repeat_compacted_rows(jobs):
         jobs.run("next", incremental=True, continues="job")
 
 
-def test_job_that_began_without_the_log_continues_with_every_data_file(jobs, monkeypatch):
+def test_incremental_job_sends_its_retries_before_it_refuses_a_table(jobs, monkeypatch):
+    jobs.write("a", "b")
+    with monkeypatch.context() as outage, pytest.raises(palm.TooManyFailures):
+        outage.setattr(Lake, "is_down", True)
+        jobs.run(route="lake.fragile", incremental=True)
+    first = jobs.expected()
+    jobs.write("c", mode="overwrite")
+    jobs.client.named_jobs.retry("job")
+    for _ in range(2):
+        with pytest.raises(palm.JobChanged, match="updated or deleted"):
+            jobs.run(route="lake.fragile", incremental=True)
+        assert jobs.output() == first
+
+
+@contextmanager
+def without_the_log():
+    """Choose files as release 0.16.0 does."""
+    with mock.patch.multiple(CurrentFiles, choose=lambda _, listing, history=None: listing, save=lambda _: None):
+        yield
+
+
+def test_incremental_job_that_began_without_the_log_follows_it_across_a_compaction(jobs):
+    jobs.write("a")
+    jobs.write("a")
+    with without_the_log():
+        jobs.run(incremental=True)
+    for _ in range(2):
+        jobs.write("a")
+        DeltaTable(jobs.table).optimize.compact()
+        jobs.write("a")
+        assert jobs.run(incremental=True) == jobs.expected()
+
+
+def test_incremental_run_that_began_without_the_log_finishes_after_an_overwrite(jobs):
+    jobs.write(*MANY, "z")
+    first = jobs.expected()
+    with without_the_log():
+        jobs.interrupt(incremental=True)
+    jobs.write("00", mode="overwrite")
+    assert [row["id"] for row in jobs.run(incremental=True)] == [row["id"] for row in first]
+    with pytest.raises(palm.JobChanged, match="updated or deleted"):
+        jobs.run(incremental=True)
+
+
+@pytest.mark.parametrize("incremental", [False, True])
+def test_second_job_does_not_repeat_compacted_rows_in_a_folder(jobs, incremental):
+    def run(name, **options):
+        into = palm.Files(jobs.folder / "job" / "{id}.jsonl")
+        jobs.client.run(name, palm.Files(jobs.table, **options), "lake.copy", into=into, direct=jobs.direct)
+
+    jobs.write("a")
+    run("first")
+    for _ in range(2):
+        jobs.write("a")
+        DeltaTable(jobs.table).optimize.compact()
+    with pytest.raises(palm.PalmError, match="'first' has already written.*compaction"):
+        run("second", incremental=incremental)
+    jobs.write("a", mode="overwrite")
+    jobs.write("a")
+    DeltaTable(jobs.table).optimize.compact()
+    run("second", incremental=incremental)
+    assert [row["id"] for row in jobs.output()] == [0, 3, 4]
+
+
+def test_job_that_began_without_the_log_continues_with_every_data_file(jobs):
     jobs.write(*MANY, "z")
     jobs.write("y", mode="overwrite")
-    with monkeypatch.context() as old_release:
-        old_release.setattr(CurrentFiles, "choose", lambda self, listing, load_history=None: listing)
-        old_release.setattr(CurrentFiles, "save", lambda self: None)
+    with without_the_log():
         jobs.interrupt()
     for _ in range(2):
         assert [row["id"] for row in jobs.run()] == list(range(len(MANY) + 2))

@@ -234,6 +234,7 @@ class Files(FileConnector):
     def open(self, job: JobContext) -> None:
         """Internal: prepare for a run of the job. A sink checks its output path."""
         self._types, self._sinks = job.types or JobTypes(), job.sinks
+        self._palm_refusal = None
         _check_role(self, is_sink=job.is_sink)
         if job.source_journal is not None:
             # A client that crashes in the simulator does not close its source, which still refers to the dead run.
@@ -403,7 +404,7 @@ class FilesInternals:
         load = partial(load_history, location, state.job, state.source_index)
         listing = current.choose(listing, partial(state.read, load) if self.is_incremental and state.read else None)
         self._files._check_sinks(location, listing)
-        self._files._palm_listed = listing
+        self._files._palm_listed, self._files._palm_refusal = listing, current.refusal
         check_column_options(self.read_options, location.url, listing)
         warn_of_unused_types(self.read_options, location.url, listing, self._files._types.warnings)
         current.save()

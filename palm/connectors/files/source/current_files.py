@@ -30,10 +30,14 @@ _PARTITIONS = re.compile(r"(?:(?<=/)[^/]+=[^/]*/)*$")
 
 
 class History(NamedTuple):
-    """The names of the files that an incremental job has finished, and of those that it has at least begun."""
+    """The names of the files that an incremental job has finished, and of those that it has at least begun.
+
+    `is_merged` means that the job has other sources too.
+    """
 
     finished: set[str]
     begun: set[str]
+    is_merged: bool
 
 
 class _Stored(msgspec.Struct):
@@ -44,7 +48,12 @@ class _Stored(msgspec.Struct):
 
 
 class CurrentFiles:
-    """One source's choice of files. `notes` has that of its earlier runs, which counts only if the source has begun."""
+    """One source's choice of files. `notes` has that of its earlier runs, which counts only if the source has begun.
+
+    Attributes:
+        refusal: Why an incremental job cannot follow a table. Its run gets no new files of that table, and must raise
+            this at its end, so that it can still send its unfinished messages and queued retries.
+    """
 
     def __init__(self, location: Location, notes: DataWarnings, source_index: int, *, has_begun: bool) -> None:
         self._location, self._notes, self._subject = location, notes, f"{source_index} {location.key}"
@@ -52,6 +61,7 @@ class CurrentFiles:
         if has_begun and (note := notes.load_note(_NOTE, self._subject)):
             self._stored = msgspec.msgpack.decode(note, type=_Stored)
         self._tables: set[tuple[str, str]] = set()
+        self.refusal: JobChanged | None = None
 
     def choose(self, listing: list[FileInfo], load_history: Callable[[], History] | None = None) -> list[FileInfo]:
         """Return the files to read, and make `location.list_input` agree. An incremental job passes `load_history`.
@@ -70,10 +80,11 @@ class CurrentFiles:
             for folder in folders:
                 log, old = DeltaLog(location, folder), snapshots.get(os.fsencode(folder))
                 if old is None:
-                    snapshots[os.fsencode(folder)] = first = log.load_latest()
-                    self._check_first(folder, first, history)
+                    snapshots[os.fsencode(folder)] = self._load_first(folder, log, history)
                 elif history and history.finished.issuperset(map(os.fsdecode, old.files)):
                     snapshots[os.fsencode(folder)] = self._advance(folder, log, old)
+            if self.refusal and history and history.is_merged:  # a join must not go on without one of its sources
+                raise self.refusal
             location.snapshots, location.filter_input = list(snapshots.values()), self._filter
             if _find_missing(location, listing):  # a commit may have followed the listing
                 listing = location.matches()
@@ -129,21 +140,33 @@ class CurrentFiles:
                     f"all of its data files are current, name them with a glob such as '{folder}**/*.parquet'"
                 )
 
-    def _check_first(self, folder: str, first: Snapshot, history: History | None) -> None:
-        """Check the files that an incremental job has read without the log, or that the job it continues has read."""
-        for name in sorted(history.begun) if history else ():
-            if (self._location.root + name).startswith(folder) and os.fsencode(name) not in first.files:
-                raise _cannot_follow(folder, f"no longer has {name}, whose rows the job has read")
+    def _load_first(self, folder: str, log: DeltaLog, history: History | None) -> Snapshot:
+        """Return the first version to read. An incremental job may have read files without the log, or inherit them."""
+        latest, names = log.load_latest(), history.begun if history else ()
+        begun = {os.fsencode(name) for name in names if (self._location.root + name).startswith(folder)}
+        if history is None or begun <= latest.files.keys():
+            return latest
+        seen = log.rewind(latest, begun) if self._stored.is_old else None
+        if seen is None:
+            name = os.fsdecode(min(begun - latest.files.keys()))
+            raise _cannot_follow(folder, f"no longer has {name}, whose rows the job has read")
+        unread = [name for name in seen.files.keys() | begun if os.fsdecode(name) not in history.finished]
+        # An interrupted run first ends with the version that it has seen, whatever has happened since.
+        return (
+            replace(seen, files={name: {} for name in sorted(unread)}) if unread else self._advance(folder, log, seen)
+        )
 
     def _advance(self, folder: str, log: DeltaLog, old: Snapshot) -> Snapshot:
         """Return the latest version with only the appended files, even if a compaction has since replaced those."""
         new = log.load_latest()
         changes = log.find_changes(old, new)
-        if changes is None:
-            raise _cannot_follow(folder, f"no longer has the commits that followed version {old.version}")
-        if changes.removed:
-            raise _cannot_follow(folder, f"has had rows updated or deleted since version {old.version}")
-        return replace(new, files=changes.added)
+        if changes is not None and not changes.removed:
+            return replace(new, files=changes.added)
+        event = (
+            "no longer has the commits that followed" if changes is None else "has had rows updated or deleted since"
+        )
+        self.refusal = _cannot_follow(folder, f"{event} version {old.version}")
+        return replace(old, files={})
 
 
 def check_not_vacuumed(location: Location, listing: Sequence[FileInfo], is_unread: Callable[[str], bool]) -> None:
@@ -153,6 +176,16 @@ def check_not_vacuumed(location: Location, listing: Sequence[FileInfo], is_unrea
             f"{name} in {location.url} belongs to the version of the Delta Lake table that the job reads, but has been "
             "deleted, probably by VACUUM: restore the file, or read the table's latest version in a new job"
         )
+
+
+def find_compacted(location: Location, files: Sequence[FileInfo]) -> list[str]:
+    """Return the former files of Delta tables whose rows a compaction has moved into some of these."""
+    names, compacted = {os.fsencode(file.name) for file in files}, set[bytes]()
+    with _reading(location):
+        for snapshot in location.snapshots:
+            log = DeltaLog(location, os.fsdecode(snapshot.folder))
+            compacted |= log.find_compacted(snapshot.version, names & snapshot.files.keys())
+    return sorted(map(os.fsdecode, compacted))
 
 
 def _find_missing(location: Location, listing: Sequence[FileInfo]) -> list[str]:

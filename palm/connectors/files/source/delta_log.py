@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import json
 import os
+import posixpath
 import re
+from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple
+from typing import Any, Collection, Iterator, NamedTuple
 from urllib.parse import unquote
+
+from msgspec.structs import replace
 
 from palm.connectors.files.formats.parquet import import_pyarrow
 from palm.connectors.files.storage.concurrency import for_each
@@ -24,6 +28,7 @@ _SUPPORTED_FEATURES = {"timestampNtz", "v2Checkpoint", "vacuumProtocolCheck", "c
 """The reader features that leave the data files as they are. Column mapping does so only while its mode is `none`."""
 _ABSOLUTE_PATH = re.compile(r"/|[a-z][a-z0-9+.-]*:/")
 _VERSIONED_FILE = re.compile(r"\d{20}\..*(json|parquet)")
+_COMMITS_AT_ONCE = 32
 
 
 class Changes(NamedTuple):
@@ -63,7 +68,7 @@ class DeltaLog:
             for index, path in enumerate(actions["path"].to_pylist())
             if (name := self._name_of(path))
         }
-        return Snapshot(str(metadata.id), version, schema.serialize().to_pybytes(), files)
+        return Snapshot(str(metadata.id), version, schema.serialize().to_pybytes(), files, os.fsencode(self._folder))
 
     def find_changes(self, old: Snapshot, new: Snapshot) -> Changes | None:
         """Return the changes to the rows between two versions, or None if the log no longer has all of their commits.
@@ -78,18 +83,59 @@ class DeltaLog:
             return None
         changes = Changes({}, [])
         for actions in commits:
-            for name, _ in self._data_changes(actions, "remove"):
+            for name, _ in self._files_in(actions, "remove", changes_data=True):
                 if changes.added.pop(name, None) is None:
                     changes.removed.append(name)
-            changes.added.update(self._data_changes(actions, "add"))
+            changes.added.update(self._files_in(actions, "add", changes_data=True))
         return changes
+
+    def rewind(self, latest: Snapshot, names: Collection[bytes]) -> Snapshot | None:
+        """Return the last version that added one of these files, or None if the log no longer reaches back to it.
+
+        Only the names of its files are reliable, because a commit that removes a file need not have its partition.
+        """
+        files = dict(latest.files)
+        for version, actions in self._read_backwards(latest.version):
+            added = dict(self._files_in(actions, "add"))
+            if any(name in names for name in added):
+                return replace(latest, version=version, files=files)
+            for name in added:
+                files.pop(name, None)
+            files.update(self._files_in(actions, "remove"))
+        return None
+
+    def find_compacted(self, version: int, names: Collection[bytes]) -> set[bytes]:
+        """Return the files whose rows compactions have moved into these files, as far as the log still shows that."""
+        compacted, untraced = set[bytes](), set(names)
+        commits = self._read_backwards(version)
+        while untraced and (commit := next(commits, None)):
+            _, actions = commit
+            untraced.difference_update(name for name, _ in self._files_in(actions, "add", changes_data=True))
+            outputs = untraced.intersection(name for name, _ in self._files_in(actions, "add"))
+            # A commit does not say which of a partition's files went into which.
+            folders = set(map(posixpath.dirname, outputs))
+            removed = (name for name, _ in self._files_in(actions, "remove"))
+            inputs = {name for name in removed if posixpath.dirname(name) in folders}
+            untraced -= outputs
+            untraced |= inputs
+            compacted |= inputs
+        return compacted
+
+    def _read_backwards(self, last_version: int) -> Iterator[tuple[int, list[Any]]]:
+        """Yield the version and the actions of each commit that the log still has."""
+        names = set(self._location.names_at(self._log))
+        versions = list(takewhile(lambda version: f"{version:020}.json" in names, range(last_version, -1, -1)))
+        for start in range(0, len(versions), _COMMITS_AT_ONCE):
+            some = versions[start : start + _COMMITS_AT_ONCE]
+            yield from zip(some, for_each(self._location, self._read_commit, some), strict=True)
 
     def _read_commit(self, version: int) -> list[Any]:
         lines = self._location.fs.cat_file(f"{self._log}{version:020}.json").splitlines()
         return [json.loads(line) for line in lines if line.strip()]
 
-    def _data_changes(self, actions: list[Any], kind: str) -> list[tuple[bytes, Cells]]:
-        files = [action[kind] for action in actions if action.get(kind) and action[kind]["dataChange"]]
+    def _files_in(self, actions: list[Any], kind: str, *, changes_data: bool = False) -> list[tuple[bytes, Cells]]:
+        """Return the files that a commit adds or removes. With `changes_data`, leave out those of a compaction."""
+        files = [file for action in actions if (file := action.get(kind)) and (file["dataChange"] or not changes_data)]
         return [(name, file.get("partitionValues") or {}) for file in files if (name := self._name_of(file["path"]))]
 
     def _name_of(self, logged_path: str) -> bytes | None:

@@ -12,7 +12,13 @@ from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.blank_files import has_rows
 from palm.connectors.files.source.current_files import CurrentFiles
 from palm.connectors.files.source.full_paths import full_path_of, root_of
-from palm.connectors.files.source.repeated_input import Folder, ReadJournal, find_repeated, load_folder_writers
+from palm.connectors.files.source.repeated_input import (
+    Folder,
+    ReadJournal,
+    check_not_compacted,
+    find_repeated,
+    load_folder_writers,
+)
 from palm.connectors.files.source.stored_input import StoredInput
 from palm.connectors.files.storage.locations import FileInfo, Location, split_compression
 from palm.named_jobs.connector import FileChange, InputCheck, RepeatedFiles
@@ -34,6 +40,7 @@ def find_repeated_input(
     if check.has_begun:
         own = check.read(partial(StoredInput, location, check.job, check.source_index))
         listing = [file for file in listing if not own.has_begun(file)]
+    check_not_compacted(location, listing, writers, check.read)
     by_name, repeats = {file.name: file for file in listing}, []
     for repeat in find_repeated(location, listing, writers, check.read):
         # A file without rows repeats nothing, such as a daily export that usually has only its header.
@@ -48,7 +55,10 @@ def find_skipped_input(
 ) -> list[RepeatedFiles]:
     """Return the new files of an incremental job that it must skip. A join needs all of its input."""
     writers = read(partial(load_folder_writers, None, folders, job)) if folders else []
-    return find_repeated(location, files, [writer for writer in writers if not writer.is_join], read)
+    repeats = find_repeated(location, files, [writer for writer in writers if not writer.is_join], read)
+    skipped = {name for repeat in repeats for name in repeat.names}
+    check_not_compacted(location, [file for file in files if file.name not in skipped], writers, read)
+    return repeats
 
 
 def find_changed_input(list_files: ListFiles, sink_urls: Sequence[str], check: InputCheck) -> list[FileChange]:

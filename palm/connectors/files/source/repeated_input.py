@@ -13,11 +13,12 @@ from typing import Any, Callable, NamedTuple, Sequence
 
 from palm.connectors.files.job_files import folder_of, url_in
 from palm.connectors.files.source.checksums import checksum_of
+from palm.connectors.files.source.current_files import find_compacted
 from palm.connectors.files.source.full_paths import full_path_of
 from palm.connectors.files.source.stored_input import StoredInput
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
 from palm.core.route import Route, parse_route
-from palm.errors import ConnectorError
+from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import RepeatedFiles
 from palm.ports.journal import Transaction
 
@@ -87,6 +88,24 @@ def find_repeated(
             folder = folder_of(writer.folder.url)
             repeats.append(RepeatedFiles(names, location.url, folder, writer.name, writer.is_finished, writer.is_join))
     return repeats
+
+
+def check_not_compacted(
+    location: Location, files: Sequence[FileInfo], writers: Sequence[FolderWriter], read: ReadJournal
+) -> None:
+    """Raise BadRequest if a compaction has moved a writer's rows into the files. They may have new rows too, so not
+    even an incremental job can skip them.
+    """
+    compacted = find_compacted(location, files) if writers else []
+    for writer in writers if compacted else ():
+        inputs = [read(partial(StoredInput, location, writer.id, index)) for index in range(writer.source_count)]
+        name = next((name for name in compacted for stored in inputs if stored.has_record(name)), None)
+        if name is not None and not writer.is_join and _has_output(writer):
+            raise BadRequest(
+                f"the job would repeat rows: the job {writer.name!r} has already written {name} of {location.url} to "
+                f"{folder_of(writer.folder.url)} with the same route, and a compaction of the Delta Lake table has "
+                "moved that file's rows into current ones. Write to another folder, or first delete that job's output"
+            )
 
 
 def _path_of(sink_url: str) -> str:

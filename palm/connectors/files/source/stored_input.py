@@ -46,7 +46,8 @@ class StoredInput:
         self._location = location
         self._url = url_in(source)
         self._is_incremental = self._url is not None and ", incremental=True" in source
-        self._saved = _decode_position(json.loads(position), source_index if source.startswith("Merge(") else None)
+        self.is_merged: bool = source.startswith("Merge(")
+        self._saved = _decode_position(json.loads(position), source_index if self.is_merged else None)
         planned = JobRecords(job, RecordKind.DIRECT).get(tx, (DirectRecord.FILES, b""))
         files = msgspec.msgpack.decode(planned, type=list[_PlannedFile]) if planned else []
         self._planned = {os.fsdecode(file.name): file for file in files if file.version}
@@ -83,6 +84,10 @@ class StoredInput:
             if is_read:
                 read.append(file)
         return read
+
+    def has_record(self, name: str) -> bool:
+        """Whether the job has read rows of a file with this name, whatever its content."""
+        return self._record_of(FileInfo(name, None, 0)) is not None
 
     def has_begun(self, file: FileInfo) -> bool:
         return file.name <= self._saved.file or self._record_of(file) is not None
@@ -136,7 +141,7 @@ def load_history(location: Location, job: int, source_index: int, tx: Transactio
     records = FinishedFiles(job, source_index, root=root_of(location))
     records.load(tx)
     finished, stored = set(records.listed_names()), StoredInput(location, job, source_index, tx)
-    return History(finished, finished | stored.unfinished_names())
+    return History(finished, finished | stored.unfinished_names(), stored.is_merged)
 
 
 def _decode_position(stored: Any, merge_index: int | None) -> Position:

@@ -27,12 +27,14 @@ class Snapshot(msgspec.Struct):
         id: The table's id, which changes if the table is dropped and created again.
         schema: The table's serialized Arrow schema.
         files: The files by their names in the source, as bytes because a folder's name need not be valid Unicode.
+        folder: The table's path.
     """
 
     id: str
     version: int
     schema: bytes
     files: dict[bytes, Cells]
+    folder: bytes = b""
 
 
 def find_tables(root: str, names: Iterable[str]) -> set[tuple[str, str]]:
