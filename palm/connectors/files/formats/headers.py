@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import lru_cache
 from typing import Collection, Iterable, Sequence
 
 import msgspec
@@ -53,11 +54,13 @@ def match_names(columns: Sequence[str], fields: Collection[str], *, splits_words
     return names
 
 
+@lru_cache(maxsize=4096)
 def simplified_name(name: str) -> str:
     """Return a name without its case and spaces, such as `order_id` for `Order ID`."""
     return re.sub(r"[\s_-]+", "_", name.strip().casefold())
 
 
+@lru_cache(maxsize=4096)  # a job meets the same names in each of its files
 def loose_name(name: str) -> str:
     """Return the form that `Order ID`, `OrderId` and `order_id` share."""
     return _BETWEEN_WORDS.sub("", simplified_name(name))
