@@ -30,7 +30,7 @@ from palm.named_jobs.unreadable import Unreadable
 
 if TYPE_CHECKING:
     from palm.messaging.jobs.message_outcomes import Outcome
-    from palm.named_jobs.incremental import LastRun
+    from palm.named_jobs.incremental_runs import LastRun
     from palm.named_jobs.run import Run
     from palm.wire.source_record import Record
 

@@ -304,7 +304,7 @@ class Connector:
     needs_earlier: Callable[[bytes], bool] | None = None
     # Users subclass this class, so the prefix keeps internal names from colliding with theirs.
     _palm_is_incremental: bool = False
-    """Whether a finished job reads this source again. See `palm.named_jobs.incremental`."""
+    """Whether a finished job reads this source again. See `palm.named_jobs.incremental_runs`."""
     _palm_continues: Continues | None = None
 
     def _palm_is_finite(self) -> bool:

@@ -18,7 +18,7 @@ from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.azure_containers import container_in
 from palm.named_jobs.connector import Connector, Continues
 from palm.named_jobs.data_warnings import DataWarnings
-from palm.named_jobs.incremental import record_finish
+from palm.named_jobs.incremental_runs import record_finish
 from palm.named_jobs.job_records import JobRecords, has_key_sql
 from palm.named_jobs.jobs import JobInfo, find_job
 from palm.named_jobs.merge import Merge

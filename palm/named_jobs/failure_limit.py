@@ -14,7 +14,7 @@ from __future__ import annotations
 import msgspec
 
 from palm.errors import BadRequest
-from palm.named_jobs.incremental import load_current_run, load_last_run
+from palm.named_jobs.incremental_runs import load_current_run, load_last_run
 from palm.named_jobs.job_records import JobRecords, value_sql
 from palm.named_jobs.records import pack
 from palm.named_jobs.stored_records import AboveLimit, RecordKind

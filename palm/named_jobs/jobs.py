@@ -19,7 +19,7 @@ from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.azure_containers import without_container
-from palm.named_jobs.incremental import LastRun, load_last_run
+from palm.named_jobs.incremental_runs import LastRun, load_last_run
 from palm.named_jobs.job_records import JobRecords, join_sql, value_sql
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results

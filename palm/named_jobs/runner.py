@@ -28,6 +28,7 @@ from palm.named_jobs.failure_limit import FailureLimit, TotalsMissing, TotalsWit
 from palm.named_jobs.failure_report import describe_failures
 from palm.named_jobs.first_chunks import FirstChunks, first_failures_query
 from palm.named_jobs.frame_warnings import FrameWarnings
+from palm.named_jobs.incremental_runs import load_last_run, record_finish
 from palm.named_jobs.input_checks import parts_of
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
@@ -419,7 +420,7 @@ class NamedJobRunner:
             raise shared.threads.late_error
         ended = shared.journal.transact(partial(self._record_finish, shared, claim))
         if self._is_incremental and ended.state == "finished":
-            last_run = shared.journal.transact(partial(incremental.load_last_run, job=job.id), read_only=True)
+            last_run = shared.journal.transact(partial(load_last_run, job=job.id), read_only=True)
             logging.getLogger("palm.client.progress").info("job %r: %s", job.name, last_run)
         if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
             shared.threads.warn(
@@ -470,7 +471,7 @@ class NamedJobRunner:
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         assert job is not None, "the job has just been updated"
         if self._is_incremental and job.state == "finished":
-            incremental.record_finish(tx, job.id, claim.owner)
+            record_finish(tx, job.id, claim.owner)
         return job
 
     def _record_missing_totals(self, shared: SharedState, claim: Claim, tx: Transaction) -> JobInfo:

@@ -18,7 +18,7 @@ from palm.connectors.files.source.partitions import Partitions
 from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.core.text.printable import encodable
 from palm.named_jobs.connector import RepeatedFiles
-from palm.named_jobs.incremental import count_added
+from palm.named_jobs.incremental_runs import count_added
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.stored_records import FinishedFile, RecordKind
