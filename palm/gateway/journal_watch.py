@@ -225,9 +225,7 @@ class JournalWatch:
                 self._view = self._view._replace(last_failures={})
         except PalmError as error:
             self._view = self._view._replace(error=str(error))
-        except (
-            Exception
-        ) as error:  # such as a row that cannot be decoded: the last view must not pass for a current one
+        except Exception as error:  # such as a row that cannot be decoded: the last view must not pass for current
             text = format_exception_line(type(error).__name__, str(error))
             if text != self._view.error:
                 logging.getLogger("palm.gateway").exception("cannot read the journal")

@@ -86,8 +86,11 @@ def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tm
     assert json.loads(palm("dlq", "ls", "--json", *offline).stdout) == []
 
 
-def test_replay_resumes_or_names_the_command_that_forces_it(sick: Cluster, folder: str, tmp_path: Path) -> None:
+def test_replay_resumes_or_names_the_command_that_forces_it(
+    sick: Cluster, folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The shell and the gateway agree. Letters 1 and 2 have their stage's input, and the others are old."""
+    monkeypatch.setenv("PALM_DLQ", folder)  # `--all` includes the default file, which other tests use
     journal, route = f"sqlite:///{tmp_path}/the journal.db", ["sick.measure", "sick.measure"]
     store = JournalDeadLetterStore(journal, folder, "palm")
     letters = [DeadLetter(n, b"long enough", route, "3 instances of sick died") for n in range(5)]
@@ -99,7 +102,7 @@ def test_replay_resumes_or_names_the_command_that_forces_it(sick: Cluster, folde
         assert refusal.status_code == 409
         assert http.post("/dead-letters/4/replay?resume=false").json()["first"] == "2"
     completed = dlq(sick, "replay", "--all", "--journal", journal)
-    assert (completed.returncode, completed.stdout) == (1, b"3\n")
+    assert (completed.returncode, completed.stdout) == (1, b"3\n"), completed.stderr
     assert [stored.id for stored in store.all()] == [3, 5]
     for text in refusal.json()["detail"], completed.stderr.decode():
         assert sick.palm(*shlex.split(re.findall("`palm (.*?)`", text)[-1])).stdout == b"2\n"

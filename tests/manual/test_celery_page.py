@@ -181,7 +181,8 @@ def runs_one_at_a_time(reader, code):
 @row("`beat_schedule`")
 def fires_at_the_time_of_the_expression(reader, code):
     assert reader.run(code).next_at % 86_400 == 3 * 3600
-    schedule = reader.run(code.replace("0 3", "* *"))  # simulating the hours until then would take too long
+    # Simulating the hours until then would take too long.
+    schedule = reader.run(code.replace("0 3", "* *").replace("payload", "payload, name='soon'"))
     reader.sim.run(65)
     assert reader.client.task(schedule.next_task_id).result(returns=int) == 5
 

@@ -361,6 +361,7 @@ def message(monkeypatch):
     """Stands in for a running task's message, whose checkpoint is `progress`."""
     running = SimpleNamespace(progress=None, _show_progress=lambda value: json.dumps(value).encode())
     running.set_progress = partial(setattr, running, "progress")
+    running._set_checkpoint = lambda encoded: running.set_progress(json.loads(encoded))
     monkeypatch.setattr(progress, "CURRENT", SimpleNamespace(get=lambda: running))
     monkeypatch.setattr(progress, "current", lambda: running)
     return running
