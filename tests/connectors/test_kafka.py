@@ -32,7 +32,7 @@ from palm import Client, ConnectorError, Files, Kafka
 from palm.cli.main import main
 from palm.connectors.kafka import kafka_source
 from palm.connectors.kafka.kafka_topic import Topic
-from palm.errors import BadRequest, HarnessError, JobChanged, ResultRejected, UnreadableRecord
+from palm.errors import BadRequest, HarnessError, JobChanged, ResultRejected, TooManyFailures, UnreadableRecord
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext
 from palm.testing import Simulation
@@ -156,6 +156,14 @@ def test_each_partition_gets_a_job_and_workers_share_them(broker: Broker, client
     assert sorted(line for path in (tmp_path / "out").iterdir() for line in path.read_bytes().split()) == numbers(0, 9)
     with pytest.raises(BadRequest, match="overwrite each other"):
         clicks.run_partitions(client, "c", "letters.echo", into=Files(tmp_path / "one.txt"))
+
+
+def test_max_failures_applies_to_each_partition(broker: Broker, client: Client) -> None:
+    clicks = Kafka(broker.servers, broker.topic([b"1", b"3"], [b"2", b"5"]), follow=False)
+    with pytest.raises(TooManyFailures, match="'c-0' has 2 failures"):
+        clicks.run_partitions(client, "c", "letters.odd", max_failures=1)
+    assert [job.state for job in client.named_jobs.list()] == ["finished", "finished"]
+    assert [run.ledger.failed for run in clicks.run_partitions(client, "c", "letters.odd", max_failures=2)] == [2, 1]
 
 
 def test_the_failure_of_one_partitions_job_stops_the_others(broker: Broker, client: Client) -> None:

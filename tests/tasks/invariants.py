@@ -225,8 +225,8 @@ class History:
                     f"committed stage ran again: {second}"
                 )
             elif first.stage == second.stage and first.function == "once":
-                # Limit in docs/reference/tasks.md: "Run a failed or cancelled task again, with the same id and payload,
-                # and with its retry count reset."
+                # Limit in docs/reference/tasks.md: "If False, replay the task even if it was compensated, or if its
+                # failed stage may have had its effect."
                 is_known = first.has_finished and not self._was_disturbed(
                     first.worker, first.start, first.end + 1 + self.lag_s
                 )
