@@ -211,7 +211,7 @@ public class Table implements Lifecycle {
             case "results" -> client.task(name).results(String.class, timeout);
             case "progress" -> client.task(name).progress(String.class);
             case "limit" -> client.task(name).limit();
-            case "stage" -> client.task(name).info().stage();
+            case "stage" -> client.task(name).stage();
             case "cancel" -> client.task(name).cancel();
             case "replay" -> {
                 if (options.isEmpty()) {

@@ -71,6 +71,11 @@ public final class PalmTask {
         return task.hasNonNull("progress") ? ProgressSender.read(task.get("progress").toString().getBytes(StandardCharsets.UTF_8), type) : null;
     }
 
+    /** Reads the {@code "server.function"} at which the task waits, runs or has failed, or null once it is done. */
+    public String stage() {
+        return read().path("stage").textValue();
+    }
+
     /** Reads the task's {@link TaskOptions#limit}, or null if it has none. */
     public Integer limit() {
         JsonNode task = read();

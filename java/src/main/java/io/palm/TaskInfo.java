@@ -15,7 +15,6 @@ import java.util.Locale;
  * @param expiresAt when a finished task will be deleted
  * @param attempts how often a dispatcher has claimed the task, including for retries
  * @param error the exception that {@link PalmTask#result} throws for a failed task, or null
- * @param stage the {@code "server.function"} at which the task waits, runs or has failed, or null once it is done
  */
 public record TaskInfo(
         String id,
@@ -29,8 +28,7 @@ public record TaskInfo(
         Instant finishedAt,
         Instant expiresAt,
         int attempts,
-        PalmException error,
-        String stage) {
+        PalmException error) {
     /** A cancelled task has failed with {@link PalmException.JobCancelled}. */
     public enum State {
         WAITING,
@@ -52,8 +50,7 @@ public record TaskInfo(
             time(task.path("finished_at")),
             time(task.path("expires_at")),
             task.path("attempts").asInt(),
-            task.hasNonNull("error") ? GatewayHttp.errorOf(task.get("error")) : null,
-            task.path("stage").textValue());
+            task.hasNonNull("error") ? GatewayHttp.errorOf(task.get("error")) : null);
     }
 
     private static Instant time(JsonNode seconds) {
