@@ -87,6 +87,6 @@ class CallMemory:
 
 
 def _anonymous_file() -> int:
-    if sys.platform != "linux":
-        raise OSError("anonymous files need Linux")
+    if sys.platform != "linux" or not hasattr(os, "memfd_create"):  # conda builds Python for an old C library
+        raise OSError("this Python has no anonymous files")
     return os.memfd_create("palm-calls")
