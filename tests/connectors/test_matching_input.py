@@ -278,6 +278,13 @@ def test_job_that_began_with_mixed_encodings_keeps_reading_them(jobs, monkeypatc
     assert [row["note"] for row in rows] == ["Café"] * 4
 
 
+@pytest.mark.parametrize("types", [None, {"size": int}, {"size": float}])
+def test_table_has_the_same_missing_numbers_with_and_without_types(jobs, types):
+    cells = ["7", *sorted(csv_numbers.PANDAS_NULLS)]
+    jobs.write("1.csv", "id,size\n" + "".join(f"{number},{cell}\n" for number, cell in enumerate(cells)))
+    assert jobs.column("size", "table", types=types) == [7] + [None] * (len(cells) - 1)
+
+
 def test_later_cell_that_does_not_fit_fails_alone_and_names_types(jobs):
     jobs.write("1.csv", "id,count,price\n1,2,0.5\n")
     jobs.run("frame", name="nightly", incremental=True)

@@ -24,9 +24,8 @@ from palm.connectors.files.formats.csv_cells import (
     CellParser,
     Spellings,
     is_text_field,
-    missing_words_for,
 )
-from palm.connectors.files.formats.csv_numbers import EXACT_LIMITS, PANDAS_NULLS
+from palm.connectors.files.formats.csv_numbers import EXACT_LIMITS
 from palm.connectors.files.formats.csv_writer import mark_nulls
 from palm.connectors.files.read_options import ReadOptions
 from palm.named_jobs.row_values import NANOSECONDS, TIME_KINDS, decode_exactly, encode_exactly
@@ -72,13 +71,12 @@ class ColumnConverter:
         options: ReadOptions,
         delimiter: str,
         spellings: Callable[[], Spellings],
-        inferred: Collection[str] = (),
-        *,
-        has_missing_words: bool = False,
+        inferred: Collection[str],
+        missing_words: Callable[[Field], frozenset[str]],
     ) -> None:
         self.parsers = []
         for name, field in fields.items():
-            words = PANDAS_NULLS if name in inferred else missing_words_for(field) if has_missing_words else frozenset()
+            words = missing_words(field)
             self.parsers.append(ColumnParser(name, field, options, spellings, words, is_inferred=name in inferred))
         self._delimiter = delimiter
         self._nulls = ("", *options.nulls)

@@ -21,7 +21,7 @@ import msgspec
 
 from palm.connectors.files.formats.block import Block, ColumnRows, record_class_for
 from palm.connectors.files.formats.conventions import Conventions, Survey, SurveyNeeded, leave_to_client
-from palm.connectors.files.formats.csv_cells import NUMBER_KINDS, OMITTED, Spellings
+from palm.connectors.files.formats.csv_cells import NUMBER_KINDS, OMITTED, Spellings, missing_words_for
 from palm.connectors.files.formats.csv_columns import Column, ColumnConverter
 from palm.connectors.files.formats.csv_dialect import (
     DELIMITERS,
@@ -31,7 +31,7 @@ from palm.connectors.files.formats.csv_dialect import (
     split_rows,
     without_trailing_blanks,
 )
-from palm.connectors.files.formats.csv_numbers import SAMPLE_ROWS, infer_type
+from palm.connectors.files.formats.csv_numbers import PANDAS_NULLS, SAMPLE_ROWS, infer_type
 from palm.connectors.files.formats.csv_title import count_title_lines
 from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls
 from palm.connectors.files.formats.formulas import may_have_escapes, unescaped
@@ -162,7 +162,7 @@ class CsvRows:
         self._width = len(self._columns)
         self.header = () if options.columns else tuple(self._columns)
         self._match_columns(fields, folder_columns, is_parsed_by_function)
-        self._choose_parsers(fields, self._inferred_types() if infers_types else {})
+        self._choose_parsers(fields, infers_types)
         if conventions is not None and self.delimiter == ";" and options.decimal is None:
             # A nightly job may need this after the file is gone.
             conventions.separators = conventions.separators | self._count_spellings([rows], NUMBER_KINDS).separators
@@ -331,8 +331,14 @@ class CsvRows:
             self._conventions.types = known = found | known
         return {name: known[name] for name in names if known.get(name) in NUMBER_KINDS}
 
-    def _choose_parsers(self, hinted: Mapping[str, Field], inferred: Mapping[str, str]) -> None:
-        options = self._options
+    def _choose_parsers(self, hinted: Mapping[str, Field], infers_types: bool) -> None:
+        def missing_words(field: Field) -> frozenset[str]:
+            if self._conventions is None:
+                return frozenset()
+            # Declaring the type of a table's column must not change which of its cells are missing.
+            return PANDAS_NULLS if infers_types and kind_of(field.type) in NUMBER_KINDS else missing_words_for(field)
+
+        options, inferred = self._options, self._inferred_types() if infers_types else {}
         given = {name: Field(kind, True) for name, kind in inferred.items()}
         given |= {name: Field(type_of_hint(cls), cls is not str) for name, cls in options.types.items()}
         fields = [given.get(name) or hinted.get(name) or Field(None) for name in self._columns]
@@ -341,9 +347,7 @@ class CsvRows:
         }
         self._fields = fields
         by_name = dict(zip(self._columns, fields, strict=True))
-        self._converter = ColumnConverter(
-            by_name, options, self.delimiter, self._survey, inferred, has_missing_words=self._conventions is not None
-        )
+        self._converter = ColumnConverter(by_name, options, self.delimiter, self._survey, inferred, missing_words)
 
     def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
         """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
