@@ -159,6 +159,7 @@ def test_only_call_reports_its_outcome_itself_unless_the_loop_is_busy(
 
     with running() as shared:
         executor = ThreadExecutor(shared.loop, "letters")
+        monkeypatch.setattr(executor.loop_watch, "start", lambda loop: None)  # its timer would wake the loop
         assert shared.borrow()
         if kind == "thread":
             shared.call(executor.execute_in_threads, function, [0], done)

@@ -99,6 +99,13 @@ def client(registry: Cluster) -> Iterator[Client]:
         yield opened
 
 
+def has_become_supervisor(pid: int) -> bool:
+    try:
+        return "palm.process.takeover" in psutil.Process(pid).cmdline()
+    except psutil.ZombieProcess:  # while another thread calls exec, the main thread is briefly a zombie
+        return False
+
+
 def pids(client: Client, server: str) -> set[int]:
     return {one.pid for one in client.instances() if one.server == server}
 
@@ -181,7 +188,7 @@ def test_restart_of_a_plain_run_keeps_its_pid_and_its_store_on_disk(
     with never_without_instance(client, "plain"):
         assert unforked.palm("restart", "plain").returncode == 0
 
-    wait_until(lambda: "palm.process.takeover" in psutil.Process(running.pid).cmdline(), 30, lambda: running.output)
+    wait_until(lambda: has_become_supervisor(running.pid), 30, lambda: running.output)
     assert pids(client, "plain") == {child.pid for child in psutil.Process(running.pid).children()}
     assert client.call("plain.version", b"") == b"new" and diary.read_text() == "buffered"
     stop_cleanly(running)
@@ -218,9 +225,7 @@ def test_restarts_go_on_while_old_workers_finish_their_messages(
         markers[0].unlink()
         assert exports[0].result() == b"hello"
         if not workers:
-            wait_until(
-                lambda: "palm.process.takeover" in psutil.Process(running.pid).cmdline(), 30, lambda: running.output
-            )
+            wait_until(lambda: has_become_supervisor(running.pid), 30, lambda: running.output)
         markers[1].unlink()
         assert exports[1].result() == b"hello"
     assert "gave up" not in running.output
