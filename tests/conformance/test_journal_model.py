@@ -54,7 +54,7 @@ SQLSTATES = {
     "unavailable": ["08006", "40001", "53300", "57014", "58030", "25P03", "25P04", "55006", "55P03", "72000"],
     "full": ["53100"],
     "data": ["22012", "23505", "40002", "55000", "P0001", "U0001"],
-    "refused": ["53400", "25001", "25006", "XX001"],
+    "refused": ["53400", "25001", "XX001"],
 }
 """The reason for each error code that a trigger raises."""
 SETTINGS = {

@@ -406,6 +406,9 @@ class Nights:
         if not job.replace:
             tokens = [info.token for info in self.client.named_jobs.list()]
             unknown = [path for path in before.keys() - self.foreign_paths if not any(map(path.count, tokens))]
+            if self.lake.partition_by:
+                written = self._partitions_in(job.results)
+                unknown = [path for path in unknown if self._partitions_in(before[path]) & written]
             finds_other_jobs = is_new and not job.continues and bool(unknown)
             assert sum("has files of another job" in text for text in about_lake) == finds_other_jobs, warnings
             assert sum("replace=True" in text for text in about_lake) == (finds_other_jobs and not job.incremental)

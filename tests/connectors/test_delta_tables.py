@@ -73,7 +73,9 @@ class Jobs:
         DeltaTable(self.table).vacuum(retention_hours=0, enforce_retention_duration=False, dry_run=False)
 
     def expected(self):
-        return by_id(pyarrow.table(DeltaTable(self.table).scan()).to_pylist())
+        rows = pyarrow.table(DeltaTable(self.table).scan()).to_pylist()
+        # In Delta's protocol, an empty partition value is null. `scan` alone returns it as text.
+        return by_id(row | {"part": None} if row.get("part") == "" else row for row in rows)
 
     def run(self, name="job", path="t", route="lake.copy", **options):
         source = palm.Files(path if "://" in path else self.folder / "in" / path, **options)

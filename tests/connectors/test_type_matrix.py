@@ -255,6 +255,9 @@ def check_table(source, function, table, client, postgres, topics, tmp_path):
         assert len(stored) == len(stored_rows) and stored.keys() | errors.keys() == set(range(len(rows))), sink
         for id, row in stored.items():
             column, value = cells[id]
+            if source == "csv" and value != value and as_text(value) == "NaN":  # a word for a missing value
+                assert row[column] == ("" if sink == "csv" else None), (sink, column)
+                continue
             is_untyped = source == "jsonl" and not is_hinted and column in TEXT_COLUMNS["jsonl"]
             is_text = column in TEXT_COLUMNS[sink] or is_untyped or (sink == "parquet" and "document" in column)
             arrived = parse(column, row[column]) if is_text else row[column]

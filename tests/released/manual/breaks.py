@@ -202,7 +202,6 @@ BREAKS = {
         failing_tests=(
             *map(PAGE.format, ["direct-jobs", "named-jobs", "sources-and-sinks", "streams"]),
             "tests/connectors/test_examples.py::test_the_batch_loads_its_samples_in_the_simulator",
-            "tests/connectors/test_examples.py::test_a_bucket_of_csv_files_is_loaded_into_a_table",
         ),
     ),
     "changed input": Break(
