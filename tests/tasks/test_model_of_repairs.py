@@ -134,7 +134,10 @@ class Incident:
 
     def several_results(self, order: str) -> None:
         rest = self.rng.choice([["ship"], ["charge", "ship"], ["pay", "ship"]])
-        broken = self.break_one(f"{order}b", *rest)
+        self.second_result_fails(order, rest, self.rng.choice(rest))
+
+    def second_result_fails(self, order: str, rest: list[str], broken: str) -> None:
+        FAULTS[f"{order}b {broken}"] = "error"
         self.add(["shop.split", *(f"mail.{step}" for step in rest)], order)
         self.expect(order, "split")
         self.expect(f"{order}a", *rest)
@@ -290,6 +293,9 @@ def test_following_all_advice_finishes_the_work_and_repeats_nothing(sim: Simulat
 def test_every_replay_finishes_the_safe_work_and_says_how_to_force_the_rest(sim: Simulation, seed: int) -> None:
     rng = random.Random(seed)
     incident, operator = stage_incident(sim, rng), Operator(sim)
+    for first in "charge", "pay":  # these cannot resume, and a random incident seldom has them
+        incident.second_result_fails(f"after-{first}", [first, "ship"], "ship")
+    sim.run(20)
     repair_faults()
     for _ in range(3):
         for info in rng.sample(failed := operator.client.tasks("failed"), len(failed)):
@@ -313,7 +319,8 @@ def test_every_replay_finishes_the_safe_work_and_says_how_to_force_the_rest(sim:
         steps = [stage.partition(".")[2] for stage in info.route.split(" -> ")]
         resumes = "--no-resume" not in commands[id]
         reach("a forced replay resumes" if resumes else "a forced replay starts again")
-        assert EFFECTS[before].split()[1] == (info.stage.partition(".")[2] if resumes else steps[0])
+        start = "pay" if "pay" in steps else steps[0]  # a replay goes back no further than an at-most-once stage
+        assert EFFECTS[before].split()[1] == (info.stage.partition(".")[2] if resumes else start)
         sim.run(1)
 
 
