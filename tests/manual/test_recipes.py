@@ -11,8 +11,9 @@ import sqlite3
 import sys
 from contextlib import asynccontextmanager, closing
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import duckdb
 import pytest
@@ -108,7 +109,10 @@ QUERIES = {
 
 
 def run_beam_recipes(folder, patch):
-    """Run the page on the `sales.csv` and `shops.csv` in a folder. Return the errors that its jobs raise."""
+    """Run the page on the `sales.csv` and `shops.csv` in a folder. Return the errors that its jobs raise.
+
+    A job that fails runs again as its error suggests, accepting one failure.
+    """
     text = "".join(blocks(BEAM, "python")).replace("tempfile.mkdtemp()", repr(str(folder)))
     checks = expected_values(text)
     definitions, steps = ["import palm\nfrom palm import *"], []
@@ -130,8 +134,10 @@ def run_beam_recipes(folder, patch):
         for step in steps:
             try:
                 exec(step, vars(module) | {"client": client})
-            except palm.MessageFailed as error:
+            except palm.TooManyFailures as error:
                 errors.append(str(error))
+                lenient = SimpleNamespace(run=partial(client.run, max_failures=1))
+                exec(step, vars(module) | {"client": lenient})
     return errors
 
 

@@ -8,6 +8,7 @@ import sys
 import palm
 
 NAME, EVENTS, ROUTE = "sliding", [[12], [7]], "lists.add"
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
 
 
 class Lists(palm.WindowedServer):
@@ -23,5 +24,5 @@ class Lists(palm.WindowedServer):
 if __name__ == "__main__":
     journal, _, endpoint = sys.argv[1:]
     with palm.Client(endpoint, journal=journal) as client:
-        client.run(NAME, EVENTS, ROUTE, max_failures=None)
+        client.run(NAME, EVENTS, ROUTE, **NO_LIMIT)
     print("finished", flush=True)
