@@ -297,7 +297,9 @@ def compare_in_simulator(kind, seed, bucket, direct=True):
     case = generate_case(rng, kind)
     for number in range(12 if bucket else 0):  # several of these fit into a split
         suffix = ".parquet" if kind == "tables" else ".csv"
-        case.files[f"small{number}{suffix}"] = encode_file(rng, [generate_row(rng, 2000 + number, True)], suffix, True)
+        row = generate_row(rng, 2000 + number, True)
+        rows = [as_payment(rng, row) if kind in TYPED_ROUTES else row]
+        case.files[f"small{number}{suffix}"] = encode_file(rng, rows, suffix, True)
     name, instances = "".join(case.route).partition(".")[0], rng.choice([1, 2, 3, 4])
     if is_poisoned := kind == "poison":
         rows = [generate_row(rng, 1000 + number, True) for number in range(40)]

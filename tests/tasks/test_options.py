@@ -132,7 +132,8 @@ def test_parents_may_be_done_short_lived_deleted_or_missing(sim: Simulation) -> 
 @pytest.mark.parametrize("count", [50, pytest.param(10_000, marks=pytest.mark.long)])
 def test_function_enqueues_a_fan_in(sim: Simulation, count: int) -> None:
     client = sim.client()
-    client.task(client.enqueue("steps.fan_out", count).result(returns=str)).result()
+    join = client.task(client.enqueue("steps.fan_out", count).result(returns=str))
+    join.result(timeout=120)  # each task takes a second, and 100 run at once
     assert len(SPANS) == count + 1 and SPANS[-1].id == "join" and SPANS[-1].start >= max(s.end for s in SPANS[:-1])
 
 
