@@ -9,7 +9,6 @@ import time
 import palm
 
 NAME, START, LATE_S = "<b>held", 1_700_000_000, 10
-NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
 
 
 class Sorter(palm.TimedServer):
@@ -42,4 +41,4 @@ class Seconds:
 if __name__ == "__main__":
     journal, count, _, endpoint = sys.argv[1:]
     with palm.Client(endpoint, journal=journal, name="feeder") as client:
-        client.run(NAME, Seconds(int(count)), "sorter.keep", **NO_LIMIT)
+        client.run(NAME, Seconds(int(count)), "sorter.keep")

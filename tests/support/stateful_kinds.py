@@ -6,8 +6,6 @@ from collections.abc import Iterator
 
 import palm
 
-NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
-
 
 class Keyed(palm.KeyedServer):
     def key(self, number: int) -> int:
@@ -57,6 +55,6 @@ SERVERS = ["Keyed", "Timed", "Reduced", "Finished"]
 if __name__ == "__main__":
     journal, _, endpoint = sys.argv[1:]
     with palm.Client(endpoint, journal=journal) as client:
-        runs = [client.run(name, range(4), f"{name.lower()}.add", returns=int, **NO_LIMIT) for name in SERVERS]
+        runs = [client.run(name, range(4), f"{name.lower()}.add", returns=int) for name in SERVERS]
         results = [[result for outcome in run.outcomes() for result in outcome.results] for run in runs]
     print("results:", json.dumps(results), flush=True)
