@@ -132,10 +132,12 @@ def run_beam_recipes(folder, patch):
         for name in re.findall(r"class (\w+)\(\w+Server\)", text):
             made.serve("--workers", "2", script=f"{folder}/recipes.py:{name}")
         for step in steps:
+            outputs = set(folder.glob("*.csv"))
             try:
                 exec(step, vars(module) | {"client": client})
             except palm.TooManyFailures as error:
                 errors.append(str(error))
+                assert set(folder.glob("*.csv")) == outputs, "a failed job has published its output"
                 lenient = SimpleNamespace(run=partial(client.run, max_failures=1))
                 exec(step, vars(module) | {"client": lenient})
     return errors
