@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar
 
 from palm.scenario.actions.report_text import ReportText
 from palm.scenario.fault_names import one_of_actions
-from palm.scenario.parsers import DURATION, NAME, TEXT, FieldKey, integer, one_of
+from palm.scenario.parsers import DURATION, FLAG, NAME, TEXT, FieldKey, integer, one_of
 from palm.sim.services.service import Service
 
 REQUEST_FAULTS = ("refuse", "lose-reply")
@@ -67,6 +67,9 @@ class Intercept:
     the matching operations gets the fault. The key `by` is the length of a freeze or delay, or the time from a crash
     until the restart. The key `server` may name a client program instead of a server. A client program that this action
     crashes always restarts after one second.
+
+    The key `recover` marks a fault of `--explore`, from which the system must recover: a message that it fails is sent
+    again, a process that it fails is restarted, and it excuses no failed task.
     """
 
     report_text: ClassVar[ReportText] = ReportText(
@@ -79,6 +82,7 @@ class Intercept:
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     by_ns: Annotated[int | None, FieldKey("by", DURATION)] = None
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
+    recover: Annotated[bool, FieldKey("recover", FLAG)] = False
 
     @property
     def validation_error(self) -> str | None:
