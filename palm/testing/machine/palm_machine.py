@@ -19,6 +19,7 @@ from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.core.route import RouteText, branches_after, parse_route, stage_after
 from palm.errors import ApplicationError
 from palm.runtime.user_code.declarations.signatures import default_name
+from palm.search.blind_spots import checked_causes
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
@@ -60,7 +61,7 @@ has ended. A few may fail only because Hypothesis begins with empty payloads.
 
 PACKAGE = "palm.testing.machine"
 _PREFIXED_OPTIONS = {
-    *("palm_setup", "palm_strict", "palm_packages", "palm_headers"),
+    *("palm_setup", "palm_strict", "palm_packages", "palm_headers", "palm_allow_blind"),
     *("palm_sweep", "palm_at_most_once", "palm_delayed", "palm_durations", "palm_tolerance_s"),
 }
 INDEX = st.integers(0, 63)
@@ -94,6 +95,10 @@ class PalmMachine(RuleBasedStateMachine):
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
         palm_strict: If True, faults also land inside functions, and each instance has its own globals. A message for
             which `expected` names a result must then have it, unless the message fails after a fault.
+        may_raise: The classes of the exceptions that a function may raise without a fault, such as a deadlock. Any
+            other fails the test, unless it is an `ApplicationError` or comes after a fault.
+        palm_allow_blind: The causes of an inconclusive test that you accept, among `"real-service"`, `"unseen-writes"`
+            and `"undecided"`. By default, each of them fails the test.
         palm_packages: The import names of installed packages. Each instance gets its own globals of these packages and
             of your modules. By default, all instances share the globals of libraries.
         palm_headers: The headers of the jobs, as a dict. To log in, define a method that returns the dict instead. It
@@ -122,6 +127,8 @@ class PalmMachine(RuleBasedStateMachine):
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
     palm_strict: ClassVar[bool] = False
+    may_raise: ClassVar[Collection[type[BaseException] | str]] = ()
+    palm_allow_blind: ClassVar[Collection[str]] = ()
     palm_packages: ClassVar[Collection[str]] = ()
     palm_headers: Any = None  # a subclass may define a dict or a method
     # `durable` is not declared, because a subclass or a mixin may use that name for a rule or for its own state.
@@ -217,6 +224,7 @@ class PalmMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         _note_options_without_prefix(type(self))
+        checked_causes(self.palm_allow_blind, f"{type(self).__name__}.palm_allow_blind")
         self.sim: Simulation | None = None
         self.sent: list[rules.Sent] = []
         self.cuts: list[Rule] = []
