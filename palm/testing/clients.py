@@ -32,6 +32,7 @@ from palm.messaging.steps import Steps, Value, Wake
 from palm.named_jobs.run import AsyncRun, Run
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
+from palm.search.idle_time import IdleTime
 from palm.sim.cluster import Cluster
 from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.portal import SimWorld
@@ -39,7 +40,6 @@ from palm.sim.timeline.model import SEND, Timeline, show
 from palm.sim.user_code import direct_writes, effects
 from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.stored_tasks import StoredTask
-from palm.testing.idle_time import IdleTime
 from palm.testing.recorder import RecordedJob, Recording
 from palm.wire.metadata import decode_metadata
 from palm.wire.store import read_request

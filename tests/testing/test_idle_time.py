@@ -13,8 +13,9 @@ import pytest
 import palm
 from palm import RegisteredServer
 from palm.errors import WaitTimeout
-from palm.testing import Simulation, idle_time
-from palm.testing.idle_time import Pace
+from palm.search import idle_time
+from palm.search.idle_time import Pace
+from palm.testing import Simulation
 
 DAY = 86_400
 

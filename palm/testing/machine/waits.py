@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from pathlib import PurePath
 
 from palm.errors import BadRequest
+from palm.search.idle_time import Pace
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.origin import SourceLine, current_stack
 from palm.sim.user_code.user_files import is_user_file, short_name
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S
-from palm.testing.idle_time import Pace
 from palm.testing.simulate import Simulation
 
 MAX_WAKE_UPS = 1_000

@@ -10,10 +10,10 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable
 
+from palm.search.idle_time import IdleTime
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution
-from palm.testing.idle_time import IdleTime
 from palm.testing.web.connection import Exchange
 from palm.testing.web.errors import mark_escaped
 

@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
+from palm.search.idle_time import IdleTime
 from palm.sim.cluster import Cluster, ServerSpec, SimInstance
 from palm.sim.host import Host
 from palm.sim.services.applications import Application
 from palm.sim.timeline.model import Execution, Timeline
 from palm.sim.timing import default_service_time
 from palm.sim.user_code.processes.web_applications import ApplicationState
-from palm.testing.idle_time import IdleTime
 from palm.testing.web.after_response import AfterResponse
 from palm.testing.web.connection import Connection, Exchange
 from palm.testing.web.libraries import Libraries
