@@ -77,6 +77,8 @@ class RealIO:
         self._lowest_free = -1
         self._inodes: dict[int, int] = {}
         self._peers: dict[int, str] = {}
+        self._unconnected: set[int] = set()
+        """The sockets that a server has created, and may connect later."""
         self._files: dict[int, tuple[str, tuple[int, int]]] = {}
         """The path of each file that is open for writing, and its size and time of modification."""
 
@@ -99,11 +101,11 @@ class RealIO:
             _followed.add(key)
             self.follow_calls()
 
-    def follow_calls(self) -> None:
+    def follow_calls(self, *, compares_files: bool = True) -> None:
         """Also check the descriptors after each call that user code makes, and compare the versions of files, which
         slows Python code down.
         """
-        if not self._compares_versions:
+        if compares_files and not self._compares_versions:
             self._compares_versions = True
             self.versions.find_changed()
         self._events_left = MAX_PROFILE_EVENTS
@@ -181,9 +183,13 @@ class RealIO:
             if descriptor in self._peers
         ]
         posix.close(lowest_free := posix.dup(self._poller.fileno()))
+        for descriptor in list(self._unconnected):
+            with suppress(OSError):
+                _peer_of(descriptor)
+                self._lowest_free = self._inodes[descriptor] = -1  # so that it is scanned as new
         if lowest_free != self._lowest_free:
             self._lowest_free = lowest_free
-            changes += self._scan()
+            changes += self._scan(is_in_server=frame is not None)
         for descriptor, (path, version) in list(self._files.items()):
             with suppress(OSError):
                 status = posix.fstat(descriptor)
@@ -196,7 +202,7 @@ class RealIO:
             for action, is_external in changes:
                 self.record(frame, action, library, is_external=is_external)
 
-    def _scan(self) -> list[tuple[str, bool]]:
+    def _scan(self, *, is_in_server: bool) -> list[tuple[str, bool]]:
         """Start watching the descriptors that are new, and describe the sockets among them."""
         changes = []
         known, self._inodes = self._inodes, {}
@@ -208,6 +214,8 @@ class RealIO:
                     continue
                 self._peers.pop(descriptor, None)
                 self._files.pop(descriptor, None)
+                if is_in_server and stat.S_ISSOCK(status.st_mode):
+                    self._unconnected.add(descriptor)  # it stays there if `_peer_of` raises
                 if stat.S_ISSOCK(status.st_mode) and (peer := _peer_of(descriptor)):
                     self._peers[descriptor] = peer
                     # An edge-triggered poll reports that data has arrived, even if it has been read since.
@@ -218,6 +226,8 @@ class RealIO:
                     link = f"/proc/self/fd/{descriptor}"
                     if posix.lstat(link).st_mode & stat.S_IWUSR and not _is_ignored(path := posix.readlink(link)):
                         self._files[descriptor] = path, (-1, -1)
+                self._unconnected.discard(descriptor)
+        self._unconnected &= self._inodes.keys()
         self._poller.poll(0)
         return changes
 
