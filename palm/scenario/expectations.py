@@ -34,6 +34,7 @@ from palm.scenario.parsers import (
 from palm.scenario.sources import FUNCTION, CodeRef
 from palm.scenario.units import Rate
 from palm.scenario.yaml_strict import Node, YamlMapping
+from palm.search.blind_spots import REAL_SERVICE, UNSEEN_WRITES
 from palm.sim.history import EntryKind
 
 Phase = Literal["always", "eventually", "finally"]
@@ -239,7 +240,7 @@ class Custom:
     """A check that calls a user-defined function after the run.
 
     The function receives a `palm.sim.history.History` object, whose `received` attribute lists each job's results and
-    errors in order. The function must return None if the check passes, and a description of the problem otherwise.
+    errors in order. The function fails by raising `AssertionError` or by returning a description of the problem.
     """
 
     run: Annotated[CodeRef, FieldKey("run", FUNCTION)]
@@ -390,3 +391,9 @@ class Expect:
         bool, FieldKey("faults", scalar("must-bite or may-miss", _parse_fault_policy))
     ] = True
     """Whether the run counts as inconclusive if a scripted fault was never injected or had no effect."""
+    allow_failed_tasks: Annotated[tuple[str, ...], FieldKey("allow_failed_tasks", list_of(TEXT))] = ()
+    """The functions whose tasks may fail for good, each as `server.function` or as a Django task's dotted name."""
+    allow_blind: Annotated[
+        tuple[str, ...], FieldKey("allow_blind", list_of(one_of("a cause", [REAL_SERVICE, UNSEEN_WRITES])))
+    ] = ()
+    """The causes from `palm.search.blind_spots` that do not make a run or a search inconclusive."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from palm.core.ledger import Ledger
 from palm.core.message import JobId, Peer
+from palm.scenario.run.task_lineage import Lineage
 from palm.sim.history import Received, belongs_to_job
 from palm.sim.linearizable import Operation
 from palm.sim.recorder import Recorder
@@ -32,6 +33,7 @@ class Collector:
         """The names of the servers that have opened a journal."""
         self.parent_instances: set[str] = set()
         """The names of the instances that have started a child process."""
+        self.lineage = Lineage()
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder
@@ -76,6 +78,8 @@ class Collector:
                 self.calling_servers.add(body)
             case "journal":
                 self.journal_users.add(body)
+            case "enqueued":
+                self.lineage.add(body)
             case "parent":
                 self.parent_instances.add(body)
             case "ledgers":

@@ -20,13 +20,13 @@ from palm.scenario.checks.evaluate import (
     checks_orphans,
     evaluate_checks,
     last_check_deadline,
-    notes_of,
     recheck_orphans,
     worst_verdict,
 )
 from palm.scenario.checks.total_failure import describe_total_failure
 from palm.scenario.checks.verdict import inconclusive
 from palm.scenario.expectations import Expect
+from palm.scenario.run.failed_tasks import judge_failed_tasks
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
@@ -135,6 +135,11 @@ def run_real(
         if checks is None:
             checks = evaluate_checks(scaled_scenario, history)
         repeated = count_repeats(Path(folder))
+    began_at = time.time() - testbed.clock.now / NANOSECONDS
+    task_checks, notes = judge_failed_tasks(testbed.failed_tasks, scaled_scenario, history, began_at, {})
+    if testbed.delayed_functions and worst_verdict(checks) is Verdict.BROKEN:
+        notes.append(f"the checks ran after the delayed tasks of {', '.join(testbed.delayed_functions)}")
+    checks += task_checks
     return RealResult(
         scenario=scenario.name,
         seed=seed,
@@ -145,7 +150,7 @@ def run_real(
         ledger=Ledger(*(sum(column) for column in zip(*history.counts.values(), strict=True))),
         history=history,
         repeated=repeated,
-        notes=(*testbed.notes, *notes_on_services(scenario), *notes_of(checks)),
+        notes=(*notes, *testbed.notes, *notes_on_services(scenario)),
         wall_s=time.perf_counter() - begin,
     )
 
@@ -215,7 +220,7 @@ async def _run(scenario: Scenario, testbed: RealTestbed, journal_url: str) -> Hi
     script.begin()
     await _run_phases(scenario, testbed, script)
     left_open = await testbed.left_open()
-    if journal_url and await wait_for_tasks(testbed, journal_url, scenario.clock.limit_ns):
+    if journal_url and await wait_for_tasks(testbed, journal_url, scenario.clock):
         # A task that has started during the wait, and is still running, would look like a leak.
         still_open = await testbed.left_open()
         left_open = still_open if left_open else []

@@ -26,6 +26,7 @@ from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.actions.services import ServiceDown
+from palm.scenario.run.task_lineage import Enqueued, observing_enqueues
 from palm.server.dispatching import start_dispatcher
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
@@ -68,7 +69,11 @@ class ServerProcess:
 
     async def run(self) -> None:
         self._loop = asyncio.get_running_loop()
-        await self._agent.serve(self._on_command, self._begin())
+        with observing_enqueues(self._on_enqueued):
+            await self._agent.serve(self._on_command, self._begin())
+
+    def _on_enqueued(self, task: Enqueued) -> None:
+        self._loop.call_soon_threadsafe(partial(self._agent.channel.send, enqueued=task))
 
     async def _begin(self) -> None:
         agent, block = self._agent, self._block

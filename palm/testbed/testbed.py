@@ -24,6 +24,7 @@ from palm.scenario.actions.processes import MarkFault
 from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.administration import revoke
 from palm.scenario.primitives import ActionResult, Undo, count_from_now
+from palm.scenario.run.failed_tasks import FailedTask
 from palm.scenario.run.simulation import compare_views
 from palm.scenario.scenario import Scenario
 from palm.scenario.service_links import services_in
@@ -79,6 +80,9 @@ class RealTestbed:
         self.refused: list[str] = []
         """The server instances that did not start, with the reasons."""
         self.notes: list[str] = []
+        self.failed_tasks: list[FailedTask] = []
+        self.delayed_functions: list[str] = []
+        """The functions whose delayed tasks the run has waited for."""
         """Facts that limit what the run's verdict proves."""
         self._clients = [InstanceSlot("", 0, machine) for machine in client_machines(scenario)]
         self._failed = ""
@@ -250,7 +254,7 @@ class RealTestbed:
     def inject_into_service(self, fault: actions.AvailabilityFault) -> ActionResult:
         return self._services.inject(fault)
 
-    def inject_simulator_only(self, fault: actions.SimulatorOnlyAction) -> ActionResult:
+    def inject_simulator_only(self, step: str, fault: actions.SimulatorOnlyAction) -> ActionResult:
         raise AssertionError("`capabilities.unsupported_parts` should have rejected this simulator-only step")
 
     def arm(self, step: str, fault: MarkFault) -> ActionResult:

@@ -7,6 +7,7 @@ from typing import Callable
 
 import pytest
 
+from palm.errors import ScenarioError
 from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
@@ -90,20 +91,30 @@ def test_failed_assertion_in_a_custom_check_breaks_the_run(tmp_path: Path) -> No
     assert custom.why == f"all_came: AssertionError: one is missing ({tmp_path / 'checks.py'}:2)"
 
 
-@pytest.mark.parametrize(
-    ("returned", "verdict", "note"),
-    [
-        ("False", Verdict.HOLDS, "returned False, which counts as a pass"),
-        ("__import__('numpy').False_", Verdict.HOLDS, "returned False, which counts as a pass"),
-        ("True", Verdict.BROKEN, "returned True, which counts as a problem"),
-        ("[] and 'lost'", Verdict.HOLDS, ""),
-        ("[1] and 'lost'", Verdict.BROKEN, ""),
-    ],
-)
-def test_check_that_returns_a_bool_keeps_its_verdict_and_gets_a_note(returned, verdict, note, tmp_path):
+def write_returning(returned, folder):
     check = f"def all_came(history):\n    return {returned}\n"
     for name, text in {"prices.py": SERVERS, "checks.py": check, "prices.yaml": SCENARIO}.items():
-        (tmp_path / name).write_text(text)
-    result = run(load(tmp_path / "prices.yaml"), 7)
-    assert result.verdict is verdict
-    assert [note in text and "must assert" in text for text in result.notes] == [True] * bool(note)
+        (folder / name).write_text(text)
+    return folder / "prices.yaml"
+
+
+@pytest.mark.parametrize(
+    ("returned", "checked"),
+    [
+        ("False", simulated),
+        ("True", simulated),
+        ("__import__('numpy').False_", simulated),
+        ("False", on_real_processes),
+    ],
+)
+def test_check_that_returns_a_boolean_is_refused(returned, checked, tmp_path):
+    file = write_returning(returned, tmp_path)
+    with pytest.raises(ScenarioError, match=r"check all_came returned (True|False): assert the condition"):
+        checked(load(file), file)
+
+
+@pytest.mark.parametrize(
+    ("returned", "verdict"), [("[] and 'lost'", Verdict.HOLDS), ("[1] and 'lost'", Verdict.BROKEN)]
+)
+def test_check_may_return_a_description_or_an_empty_value(returned, verdict, tmp_path):
+    assert run(load(write_returning(returned, tmp_path)), 7).verdict is verdict

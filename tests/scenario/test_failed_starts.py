@@ -95,9 +95,9 @@ def test_exploration_that_holds_shows_the_note(tmp_path, capsys):
 
 def test_sweep_shows_the_note_of_a_seed_that_is_not_the_first_with_notes(tmp_path, capsys):
     path = write(tmp_path, "none")
-    path.write_text(path.read_text().replace("[{check", '[{check: custom, run: "seen.py:is_bad"}, {check'))
     code = CODE.replace('count_start("hook")', "assert socket.gethostname() == 'two' or random.random() < 0.7, 'torn'")
-    (tmp_path / "seen.py").write_text(f"import random\n{code}\ndef is_bad(history):\n    return False\n")
+    code = code.replace("return number", "self.enqueue('seen.add', 0, delay=999)")  # each run gets a note on it
+    (tmp_path / "seen.py").write_text(f"import random\n{code}")
     results = [simulation.run(load(path), seed) for seed in range(1, 9)]
     assert results[0].notes and not results[0].failed_starts and any(result.failed_starts for result in results)
     assert main(["simulate", str(path), "--seeds", "1..8", "--jobs", "1"]) == 0

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import fields, replace
 from typing import Any, Callable, Iterable, Mapping, Sequence
 
-from palm.errors import HarnessError
+from palm.errors import HarnessError, ScenarioError
 from palm.scenario.checks.checkers import (
     CheckResult,
     Verdict,
@@ -195,10 +195,6 @@ def worst_verdict(results: Iterable[CheckResult]) -> Verdict:
     return max((result.verdict for result in results), key=lambda verdict: verdict.severity, default=Verdict.HOLDS)
 
 
-def notes_of(results: Iterable[CheckResult]) -> list[str]:
-    return [result.note for result in results if result.note]
-
-
 def run_check(
     check: Check,
     history: History,
@@ -269,14 +265,11 @@ def _run_custom_check(function: CodeRef, history: History, load: Load) -> CheckR
             reason += f"; earlier in the run: {history.refused[0]}"
         raise HarnessError(reason) from error
     name = function.class_name
-    result = broken(f"{name}: {problem}") if problem else holds(f"{name}: passed")
-    if not _is_boolean(problem):
-        return result
-    note = (
-        f"check {name} returned {problem}, which counts as {'a problem' if problem else 'a pass'}: "
-        "a check must assert its condition, or return a description of the problem"
-    )
-    return replace(result, note=note)
+    if _is_boolean(problem):
+        raise ScenarioError(
+            f"{function.file}: check {name} returned {problem}: assert the condition instead of returning it"
+        )
+    return broken(f"{name}: {problem}") if problem else holds(f"{name}: passed")
 
 
 def _is_boolean(value: object) -> bool:

@@ -42,8 +42,6 @@ class CheckResult:
     """The name of the job, server or function that was checked. The name distinguishes several checks of the same
     kind.
     """
-    note: str = ""
-    """Advice about the check itself. It does not affect the verdict."""
 
 
 def job_entries(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:

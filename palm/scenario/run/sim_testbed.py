@@ -26,6 +26,7 @@ from palm.scenario.sources import CodeRef
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import belongs_to_job
 from palm.sim.portal import SimWorld
+from palm.sim.user_code.effects import Effect, Phase
 
 
 class SimTestbed:
@@ -41,6 +42,8 @@ class SimTestbed:
         self._on_cancel = on_cancel
         self._clients = clients
         self.registry = SimRegistryFaults(cluster)
+        self.intercepted_ns: dict[str, int] = {}
+        """When each `intercept` step has injected its fault."""
 
         # The cluster and the mark faults provide these parts of the interface unchanged.
         self.clock = cluster.world.kernel
@@ -105,14 +108,30 @@ class SimTestbed:
     def inject_into_service(self, fault: AvailabilityFault) -> ActionResult:
         return fail_service(self._cluster, fault)
 
-    def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
+    def inject_simulator_only(self, step: str, fault: SimulatorOnlyAction) -> ActionResult:
         if isinstance(fault, Intercept):
-            return Interceptor(self._cluster, fault, self._clients).result
+            return self._timed(step, Interceptor(self._cluster, fault, self._clients).result)
         if isinstance(fault, ClientFault):
             return fault.perform(self._clients[fault.client])
         if isinstance(fault, JournalFault):
             return fault.perform(self._cluster.world.journal)
         return fail_service(self._cluster, fault)
+
+    def _timed(self, step: str, intercept: ActionResult) -> ActionResult:
+        """Record when an `intercept` fires. Observers are called in order, so this one comes just after its own."""
+        observers = self._cluster.world.observers
+
+        def observe(effect: Effect, phase: Phase) -> None:
+            if intercept.count_affected():
+                self.intercepted_ns[step] = self.clock.now
+                stop()
+
+        def stop() -> None:
+            if observe in observers:
+                observers.remove(observe)
+
+        observers.append(observe)
+        return ActionResult(intercept.count_affected, (*intercept.undo, stop))
 
     def cancel(self, job: str) -> ActionResult:
         return ActionResult.with_count(self._on_cancel(job))

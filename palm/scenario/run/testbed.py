@@ -44,7 +44,7 @@ class Testbed(InstanceFaults[A], Protocol[A]):
     def inject_into_service(self, fault: AvailabilityFault) -> ActionResult:
         """Make an external service unavailable or slow."""
 
-    def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
+    def inject_simulator_only(self, step: str, fault: SimulatorOnlyAction) -> ActionResult:
         """Inject a fault that only the simulator supports, such as the failure of one I/O operation in user code."""
 
     def arm(self, step: str, fault: MarkFault) -> ActionResult:
