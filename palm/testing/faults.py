@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from palm.core.pickling import accept_older_pickles
-from palm.sim.timeline.model import STORE
+from palm.search.planner import has_last_replica
 from palm.testing.simulate import Simulation
 
 
@@ -43,7 +43,9 @@ class Crash:
         """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
-            if self.after_message is None or not has_last_replica(sim, self.who):
+            if self.after_message is None or not has_last_replica(
+                sim.cluster, sim.timeline.steps, sim.instance(self.who).name
+            ):
                 sim.crash(self.who)
                 sim.at(sim.now + self.back_after, lambda: sim.restart(self.who))
 
@@ -151,17 +153,6 @@ def _schedule(sim: Simulation, fault: Fault, instance_name: str | None, begin: C
     if instance_name is not None:
         sim.instance(instance_name)  # raises for a misspelled name, which would otherwise wait forever
     sim.when("handling", on_message, nth=fault.after_message, who=instance_name)
-
-
-def has_last_replica(sim: Simulation, instance_name: str) -> bool:
-    """Return whether the server instance `instance_name` holds the only replica of an in-memory key-value store. The
-    result is False if the server's functions have not used the store.
-    """
-    instance = sim.instance(instance_name)
-    others = [other for other in sim.cluster.instances[instance.server] if other is not instance]
-    if instance_name in sim.cluster.disks or any(map(sim.cluster.is_serving, others)):
-        return False
-    return any(step.kind == STORE and step.instance.startswith(f"{instance.server}[") for step in sim.timeline.steps)
 
 
 def inject_faults(sim: Simulation, script: Iterable[Fault]) -> None:

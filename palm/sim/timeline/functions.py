@@ -97,7 +97,7 @@ class FunctionTracer:
         report_blocking(RETURN, f"returns {shown}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
-        text = record_error(execution, error)
+        text = record_error(self._timeline, execution, error)
         self._timeline.end(execution, "raised", text)
         report_blocking(RETURN, f"raises {text}")
 
@@ -201,7 +201,7 @@ class FunctionTracer:
             await asyncio.sleep(delay_ns / NANOSECONDS)
 
 
-def record_error(execution: Execution, error: BaseException) -> str:
+def record_error(timeline: Timeline, execution: Execution, error: BaseException) -> str:
     """Store in a call the exception that has ended it, and return that exception as one line."""
     error = checked(error)
     execution.answer = label_of(error) if is_answer(error) else ""
@@ -211,6 +211,8 @@ def record_error(execution: Execution, error: BaseException) -> str:
     execution.line = _raised_at(error) or execution.line
     execution.error_types = error_types_of(error)
     execution.error_classes = error_classes_of(error)
+    execution.is_cancelled = isinstance(error, asyncio.CancelledError)
+    timeline.on_error(execution, error)
     return text
 
 

@@ -69,7 +69,7 @@ class RequestTrace:
         return "finishes" if is_reported else f"responds {summary}"
 
     def _raised(self, error: BaseException) -> str:
-        text = record_error(self.execution, error)
+        text = record_error(self._timeline, self.execution, error)
         self.execution.site = site_of(reversed([*walk_tb(error.__traceback__)]))
         self._timeline.end(self.execution, "raised", text)
         return f"raises {text}"

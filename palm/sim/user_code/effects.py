@@ -117,7 +117,7 @@ class Effect:
         message: The message being handled, or None in constructors, hooks and background threads.
         source: The innermost line of the user's own code, or None if only library code is running.
         outcome: A short summary of the result, which is set when the operation has finished.
-        fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request.
+        fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request, a call or the store.
         waited_for: A description of each holder of a database lock for which the operation had to wait.
         statements: The whole text and the parameters of each SQL statement, which `description` abbreviates.
         is_in_transaction: Whether the database connection had a transaction open before the operation.
@@ -225,7 +225,7 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
         started.site = current_site()
     started.is_journal = kind == "journal" or (kind in SQL_KINDS and is_in_journal())
     fault = _observe(started, "before")
-    if kind in REQUEST_KINDS:
+    if kind in REQUEST_KINDS or kind in ("store", "call"):  # these wait without blocking the event loop
         started.fault = fault
     elif isinstance(fault, Delay):
         process.block(fault.duration_ns)

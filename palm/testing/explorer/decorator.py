@@ -12,11 +12,12 @@ from typing import Any, overload
 from palm.errors import BadRequest, did_you_mean
 from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.scenario.fault_names import as_fault
+from palm.search.blind_spots import checked_causes
+from palm.search.faults import FAULTS
 from palm.testing.explorer import examples
 from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, FailedRun, Options
 from palm.testing.explorer.replay_token import plan_of, token_for
 from palm.testing.explorer.session import Session, WeakTestWarning
-from palm.testing.injection.plan import FAULTS
 from palm.testing.injection.runner import Runner
 from palm.testing.isolation.module_state import ModuleState
 from palm.testing.simulate import Simulation
@@ -32,12 +33,13 @@ def explore(test: Test, /) -> Callable[..., None]: ...
 def explore(
     *,
     budget_s: float = DEFAULT_BUDGET_S,
-    faults: Collection[str] = FAULTS,
+    faults: Collection[str] = tuple(FAULTS),
     pairs: bool = True,
     pause_s: float = 8.0,
     seed: int = 0,
     registry: Mapping[str, Any] | None = None,
     can_be_secure: bool = False,
+    allow_blind: Collection[str] = (),
 ) -> Callable[[Test], Callable[..., None]]: ...
 
 
@@ -46,12 +48,13 @@ def explore(
     /,
     *,
     budget_s: float = DEFAULT_BUDGET_S,
-    faults: Collection[str] = FAULTS,
+    faults: Collection[str] = tuple(FAULTS),
     pairs: bool = True,
     pause_s: float = 8.0,
     seed: int = 0,
     registry: Mapping[str, Any] | None = None,
     can_be_secure: bool = False,
+    allow_blind: Collection[str] = (),
 ) -> Any:
     """Run a test many times, injecting a fault at each point where its servers perform I/O or wait.
 
@@ -67,8 +70,8 @@ def explore(
             `@explore(budget_s=60)`, do not pass `test`.
         budget_s: The CPU time to spend on the test, in seconds, not counting set-up such as migrations. With
             Hypothesis's `@given`, this time is divided among the generated examples. If you give no budget, the test
-            continues for up to 30 s in all, until each line that commits, writes a file or sends a request has had a
-            kill in some example, and then each line that calls it.
+            continues for up to 30 s in all, until each line that writes or sends has had a kill and a delay in some
+            example, and each request a refusal and a lost reply.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
             `slow`, `refuse` and `lose-reply`. `crash` means `kill`, and `freeze` means `pause`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been
@@ -78,12 +81,15 @@ def explore(
         seed: The random seed of the first run.
         registry: Settings of the simulated registry (etcd), passed to `Simulation`.
         can_be_secure: Whether the test may switch the cluster to secure mode, passed to `Simulation`.
+        allow_blind: The causes of an inconclusive test to accept: `real-service` if a driver in C reaches a real
+            service, and `unseen-writes` for writes that can get no fault, such as those of C code.
 
     Returns:
         An ordinary test function without the argument `sim`.
 
     Raises:
         BadRequest: If a fault is unknown, or if `budget_s` or `pause_s` is not positive.
+        HarnessError: If the test is inconclusive.
 
     Example:
         @explore
@@ -103,7 +109,8 @@ def explore(
     if test is not None and not callable(test):
         raise BadRequest(f"explore takes its options by name, as in explore(budget_s={test!r})")
     chosen = {as_fault(faults)} if isinstance(faults, str) else set(map(as_fault, faults))
-    options = Options(budget_s=budget_s, seed=seed, faults=chosen, pairs=pairs, pause_s=pause_s)
+    accepted = checked_causes(allow_blind, "allow_blind")
+    options = Options(budget_s=budget_s, seed=seed, faults=chosen, pairs=pairs, pause_s=pause_s, allow_blind=accepted)
     decorate = partial(_decorate, options=options, sim_options={"registry": registry, "can_be_secure": can_be_secure})
     return decorate if test is None else decorate(test)
 

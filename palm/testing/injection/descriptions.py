@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
+from palm.search.faults import FAULTS
 from palm.sim.timeline.explain import cite, reference_execution
 from palm.sim.timeline.model import AWAIT, RESULT, RETURN, SEND, START, Step, Timeline
 from palm.sim.user_code.effects import REQUEST_KINDS
 from palm.testing.injection.injector import InjectedFault
 from palm.testing.injection.plan import REROUTE
-
-_LABELS = {
-    "kill": "killed",
-    "duplicate": "killed before the reply was sent",
-    "pause": "paused for {:g} s",
-    "delay": "delayed by {:g} s",
-    "reorder": "a message is lost and will be resent",
-    "slow": "the request takes {:g} s to arrive",
-    "refuse": "the connection is refused",
-    "lose-reply": "the request is executed, but its reply is lost",
-}
 
 
 def describe_faults(faults: list[InjectedFault], reference: Timeline) -> None:
@@ -30,7 +20,7 @@ def describe_faults(faults: list[InjectedFault], reference: Timeline) -> None:
             # A long report shows only the calls that a fault has hit, but here another request gets the wrong answer.
             fault.event.execution = None
             continue
-        fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
+        fault.event.outcome = FAULTS[fault.point.fault].label.format(fault.point.duration_ms / 1000)
         fault.event.description = _describe_fault(fault, reference)
         if fault.point.overlaps:
             fault.event.description += "; meanwhile the test made its next call"

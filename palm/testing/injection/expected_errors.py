@@ -1,45 +1,34 @@
-"""Decides whether the error that ended a test is acceptable. An error is acceptable if even a correct server could
-produce it under the injected faults.
+"""Applies `palm.search.judge` to the error that has ended a test, and to a web request that has failed.
 
-`palm.sim.timeline.expected_errors` has the rules for a function's exception. A test run that ends with an acceptable
-error never reaches its assertions, so it counts as neither a pass nor a bug. A failed assertion always counts as a bug.
+A test run that ends with an error which its faults explain never reaches its assertions, so it counts as neither a pass
+nor a bug. A failed assertion always counts as a bug.
 """
 
 from __future__ import annotations
 
 from palm import errors
-from palm.core.application_errors import label_of
-from palm.sim.timeline.expected_errors import (
-    DOCUMENTED_ERRORS,
-    RECOVERY_NS,
-    TIMEOUT_ERRORS,
-    FaultSpan,
-    has_own_error,
-    may_raise,
-)
+from palm.search.judge import DOCUMENTED_ERRORS, RECOVERY_NS, TIMEOUT_ERRORS, Judge
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution
-from palm.testing.injection.injector import Hang, InjectedFault
-from palm.testing.injection.plan import LONG_FAULTS, REROUTE
+from palm.testing.injection.injector import Hang
 from palm.testing.simulate import Simulation
 from palm.testing.web.errors import ExplainedByFault, has_escaped, reports_interruption
 
 
-def is_expected_error(error: BaseException, sim: Simulation, faults: list[InjectedFault]) -> bool:
+def is_expected_error(error: BaseException, sim: Simulation, judge: Judge) -> bool:
     """Return whether the exception that ended a test is an acceptable consequence of the injected faults.
 
     To decide whether a timeout is acceptable, this function may run the simulation further and see whether the servers
     recover.
     """
-    faults = [fault for fault in faults if fault.point.fault != REROUTE]
-    if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
+    if not judge.faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
         return False
     for cause in causes(error):
         if has_escaped(cause):
             return False
         if isinstance(cause, ExplainedByFault):
             if isinstance(error, ExceptionGroup):  # one task's interrupted request does not excuse the other tasks
-                return all(is_expected_error(member, sim, faults) for member in error.exceptions)
+                return all(is_expected_error(member, sim, judge) for member in error.exceptions)
             if reports_interruption(error, sim.now):
                 return True
             error.add_note("If this error only wraps the interrupted request's error, use `raise ... from`.")
@@ -49,58 +38,35 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
         if isinstance(cause, errors.JournalError):
             return cause.reason == "unavailable"
         if isinstance(cause, errors.HandlerFailed):
-            return _is_expected_failure(cause, sim, faults)
+            if cause.kind == TimeoutError.__name__ and not any(call.has_own_error for call in sim.timeline.executions):
+                return _recovers(sim, judge)  # the function's `timeout` has expired
+            return judge.cause_of_remote_error(cause) is not None
         if isinstance(cause, (*TIMEOUT_ERRORS, TimeoutError)):
-            return _recovers(sim, faults)
+            return _recovers(sim, judge)
     return False
 
 
-def excuses_request(sim: Simulation, faults: list[InjectedFault], request: Execution) -> bool:
+def excuses_request(judge: Judge, request: Execution) -> bool:
     """Return whether the faults explain the exception or the 5xx status with which a request has ended.
 
-    The rules are those for a function's exception, except that a delay or another process excuses nothing: both are
-    ordinary.
+    The rules are those for a function's exception, except that a delay excuses nothing.
     """
-    candidates = [request]
-    if errors.HandlerFailed.__name__ in request.error_types:
-        candidates += [execution for execution in sim.timeline.executions if execution.outcome == "raised"]
-    excuses = [fault for fault in faults if fault.point.fault not in ("delay", REROUTE)]
-    now_ns = sim.cluster.world.kernel.now
-    return any(may_raise(execution, _span_of(fault), now_ns) for execution in candidates for fault in excuses)
+    since = (fault for fault in judge.faults if fault.at_ns <= (request.ended_ns or fault.at_ns))
+    faults = (fault for fault in since if fault.covers(request) or fault is judge.causes.get(request))
+    return any(fault.kind != "delay" for fault in faults)
 
 
-def _is_expected_failure(failure: errors.HandlerFailed, sim: Simulation, faults: list[InjectedFault]) -> bool:
-    raised = [execution for execution in sim.timeline.executions if execution.outcome == "raised"]
-    # If a function only propagated the failure of a function that it called, check the original exception too.
-    kind_matters = failure.kind != errors.HandlerFailed.__name__
-    candidates = [execution for execution in raised if failure.kind == execution.error_types[0] or not kind_matters]
-    if isinstance(failure, errors.ApplicationError):
-        candidates = [execution for execution in raised if execution.answer == label_of(failure)]
-    candidates += (
-        raised if any(errors.HandlerFailed.__name__ in execution.error_types for execution in candidates) else []
-    )
-    if not candidates:  # no function raised, so PALM itself failed the message when the function's `timeout` expired
-        return "Timeout" in failure.kind and _recovers(sim, faults)
-    return any(may_raise(execution, _span_of(fault)) for execution in candidates for fault in faults)
-
-
-def _span_of(fault: InjectedFault) -> FaultSpan:
-    name = fault.point.fault
-    return FaultSpan(name, fault.event.at_ns, fault.until_ns, fault.step.execution, is_long=name in LONG_FAULTS)
-
-
-def _recovers(sim: Simulation, faults: list[InjectedFault]) -> bool:
+def _recovers(sim: Simulation, judge: Judge) -> bool:
     """Return whether a timeout is explained by the injected faults. The answer depends on the server functions that
     were still running at the timeout. Each of those functions must later return normally, or raise an error that the
     faults explain.
     """
     kernel, running = sim.cluster.world.kernel, list(sim.timeline.running)
-    is_still_affected = any(fault.point.fault in LONG_FAULTS and fault.step.execution in running for fault in faults)
-    if not is_still_affected and kernel.now > max(_span_of(fault).end_ns for fault in faults) + RECOVERY_NS:
+    is_still_affected = any(fault.is_long and fault.step.execution in running for fault in judge.faults)
+    if not is_still_affected and kernel.now > max(fault.end_ns for fault in judge.faults) + RECOVERY_NS:
         return False
     try:
         kernel.run_until(lambda: all(execution.outcome for execution in running) and sim.is_settled())
     except Hang:
         return False
-    failed = filter(has_own_error, running)
-    return all(any(may_raise(execution, _span_of(fault)) for fault in faults) for execution in failed)
+    return not any(map(judge.is_unexplained, running))

@@ -18,25 +18,23 @@ from palm.errors import HarnessError
 from palm.scenario.actions import ACTIONS
 from palm.scenario.run.program_load import RESTART_AFTER_NS
 from palm.scenario.targets import InstanceOf
+from palm.search.faults import LONG_FAULTS, lost_reply_ms
+from palm.search.judge import Fault, Judge
+from palm.search.planner import has_last_replica
 from palm.sim.cluster import SimInstance
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends
 from palm.sim.places import command_of
 from palm.sim.timeline.explain import cite
-from palm.sim.timeline.model import CALL, SEND, START, STORE, Execution, Step
+from palm.sim.timeline.model import SEND, START, Execution, Step
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Effect, Phase
-from palm.testing.faults import has_last_replica
-from palm.testing.injection.plan import LONG_FAULTS, REQUEST, Plan, Point
+from palm.testing.injection.plan import REQUEST, Plan, Point
 from palm.testing.injection.redelivery import Redelivery
 from palm.testing.simulate import Simulation
 from palm.testing.web.connection import Exchange
 
 MILLISECONDS = 1_000_000
-LOST_REPLY_NS = 35 * NANOSECONDS
-"""How long a caller waits for the reply to an HTTP request or a remote call when the simulator drops that reply. The
-wait is longer than common client timeouts (up to 30 s), so that a client's own timeout expires before the wait ends.
-"""
 BACKGROUND_RECOVERY_NS = 10 * NANOSECONDS
 """How long the test is paused after a fault is injected into a background task. The test does not wait for background
 tasks itself, so the pause gives those tasks time to recover from the fault.
@@ -87,8 +85,8 @@ class Route(NamedTuple):
     is_concurrent: bool
 
 
-@dataclass(slots=True)
-class InjectedFault:
+@dataclass(eq=False, slots=True)
+class InjectedFault(Fault):
     """A record of a fault that has been injected. The attribute `event` is the fault's entry in the timeline of the
     test run.
 
@@ -99,9 +97,7 @@ class InjectedFault:
     """
 
     point: Point
-    step: Step
     event: Step
-    until_ns: int
     instance: SimInstance | None
     is_in_start: bool = False
     is_late: bool = False
@@ -140,6 +136,7 @@ class Injector:
 
     def __init__(self, sim: Simulation, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None) -> None:
         self.injected: list[InjectedFault] = []
+        self.judge = Judge(sim.timeline, limits.longest_function_ns or 0)
         self.opportunities: list[Opportunity] = []
         """The moments after the last injected fault at which a further fault could be injected."""
         self.routes: list[Route] = []
@@ -200,7 +197,7 @@ class Injector:
         text = f"`{exchange.name}` went to another process, `{chosen}` instead of `{usual}`, as a load balancer may do"
         event = self._sim.timeline.note(text, instance=chosen, is_fault=True)
         self._rerouted = exchange, event
-        self._record(InjectedFault(point, event, event, self._kernel.now, None))
+        self._record(InjectedFault(point.fault, event, event.at_ns, event.at_ns, point, event, None))
         if self._on_fault is not None:
             self._on_fault(event)
         return point.skips
@@ -227,12 +224,15 @@ class Injector:
             site = step.kind, phase, step.source, command_of(step), code
             self.opportunities.append(Opportunity(step, phase, site, is_in_client))
             return None
-        if point.fault in ("kill", "duplicate") and not is_in_client and has_last_replica(self._sim, step.instance):
+        if point.fault in ("kill", "duplicate") and not is_in_client and self._has_last_replica(step):
             return None
         self.opportunities.clear()
         if self._on_fault is not None:
             self._on_fault(step)
         return self._inject(point, step, effect, instance)
+
+    def _has_last_replica(self, step: Step) -> bool:
+        return has_last_replica(self._sim.cluster, self._sim.timeline.steps, step.instance)
 
     def _instance_of(self, step: Step) -> SimInstance | None:
         """Return the server instance that performs `step`, or None if the test's own code does."""
@@ -243,7 +243,8 @@ class Injector:
         now, duration_ns = self._kernel.now, point.duration_ms * MILLISECONDS
         event = self._sim.timeline.note(point.fault, instance=step.instance, is_fault=True)
         event.execution = step.execution
-        injected = InjectedFault(point, step, event, now + duration_ns, instance)
+        injected = InjectedFault(point.fault, step, now, now + duration_ns, point, event, instance)
+        self.judge.faults.append(injected)
         if instance is not None and step.execution is None:
             injected.is_in_start = not self._sim.cluster.is_serving(instance) and not instance.is_draining
         if instance is not None and step.execution is not None and instance.server in self._sim.realistic_servers:
@@ -273,13 +274,10 @@ class Injector:
             case "refuse":
                 fault = effects.Refuse()
             case "lose-reply":
-                fault = effects.LoseReply(max(duration_ns, LOST_REPLY_NS if step.kind in ("http", CALL) else 0))
+                fault = effects.LoseReply(lost_reply_ms(step.kind, point.duration_ms) * MILLISECONDS)
             case "reorder":
                 self._reordered, fault = step, effects.Delay(SEND_GAP_NS)
                 self._kernel.call_at(now + SEND_GAP_NS - 1, partial(self._lose_frames, effect.process.machine))
-        if step.kind in (STORE, CALL):
-            effect.fault = fault  # applied by `palm.server.traced_calls`, which does not block the event loop
-            return None
         return fault
 
     def _kill(self, injected: InjectedFault, instance: SimInstance) -> None:

@@ -4,8 +4,7 @@ Other faults are injected at a function's I/O and `await`s. A generator that yie
 stream would be cut only before its first result or after its last. Here, the generator is held at one `yield`, and its
 instance is killed at the moment when that result reaches the client.
 
-A `yield` is not a step of the timeline, and only the chosen one is held. Every other run therefore keeps its timing,
-its replay token and its place in the search.
+A `yield` is not a step of the timeline, and only the chosen one is held. Every other run therefore keeps its timing.
 """
 
 from __future__ import annotations

@@ -10,13 +10,8 @@ import re
 from typing import NamedTuple, cast
 
 from palm.errors import BadRequest
-from palm.sim.timeline.model import AWAIT, CALL, RETURN, SEND, START, Step
-from palm.sim.timeline.targets import is_transaction_control
-from palm.sim.user_code.effects import REQUEST_KINDS, Phase
-
-FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "lose-reply")
-LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
-"""The kinds of fault that delay a process or a request for several seconds."""
+from palm.search.faults import FAULTS
+from palm.sim.user_code.effects import Phase
 
 REROUTE, REQUEST = "reroute", "request"
 """The change that sends a request to another web process, and the kind of its operations. It is ordinary behaviour of
@@ -84,36 +79,3 @@ class Plan(NamedTuple):
 def _point_of(match: re.Match[str]) -> Point:
     fault, phase, kind, number, duration_ms, overlap, skips = match.groups()
     return Point(fault, cast(Phase, phase), kind, int(number), int(duration_ms or 0), bool(overlap), int(skips or 0))
-
-
-def faults_at(step: Step, phase: Phase) -> dict[str, float]:
-    """Return the kinds of fault that can be injected before or after an operation, each with a weight from 0 to 1.
-
-    Faults with lower weights are tried first. The lowest weights go to the faults that most often reveal bugs: a crash
-    right after a write, and a delay between a read and a write.
-    """
-    if step.kind == SEND:
-        return {"delay": 0.5, "reorder": 0.3} if phase == "before" else {}
-    if step.kind == START:
-        return {"delay": 0.1, "pause": 0.4, "kill": 0.8} if phase == "before" else {}
-    if step.kind == AWAIT:
-        return {"delay": 0.1, "kill": 0.3, "pause": 0.6} if phase == "before" else {}
-    if step.kind == RETURN:
-        # Nothing sends a request again, so the kill that makes a message run twice is only a kill.
-        kill = "kill" if step.execution is not None and step.execution.request is not None else "duplicate"
-        return {kill: 0.05, "delay": 0.7} if phase == "after" else {}
-    if step.kind == "file" and not step.writes:  # a kill here would leave the same state as one at the previous step
-        return {"delay": 0.4, "pause": 0.55} if phase == "before" else {"delay": 0.5}
-    read_penalty = 0.0 if step.writes else 0.3
-    if step.kind == "postgres" and is_transaction_control(step, excluding=("COMMIT", "SET", "RESET")):
-        read_penalty = 1.5  # faults at the neighbouring statements have the same effect
-    if phase == "after":
-        return {"kill": read_penalty, "pause": 0.6, "delay": 0.5}
-    faults = {"delay": 0.1 + read_penalty, "pause": 0.25 + read_penalty, "kill": 0.6 + read_penalty}
-    if step.kind == "postgres" and step.description.upper().startswith("COMMIT"):
-        faults["kill"] = 0.05  # this rolls back the transaction, but none of its other effects
-    if step.kind in REQUEST_KINDS:
-        faults |= {"lose-reply": 0.15 + read_penalty, "refuse": 0.2 + read_penalty, "slow": 0.3 + read_penalty}
-    elif step.kind == CALL:
-        faults["lose-reply"] = 0.15
-    return faults

@@ -112,7 +112,7 @@ class Runner:
             sim.timeline.call_log.is_closed = True  # the first run has made the same calls, and without faults
         injector = Injector(sim, plan, limits, on_fault)
         live_kills = LiveKills(sim, plan)
-        sim.excuses_request = partial(excuses_request, sim, injector.injected)
+        sim.excuses_request = partial(excuses_request, injector.judge)
         error, is_expected, duration_ns = None, False, 0
         awaits_redelivery = False
         reading_actions, writing_actions = set[Hashable](), set[Hashable]()
@@ -138,7 +138,7 @@ class Runner:
                     awaits_redelivery = injector.awaits_redelivery()
                     if awaits_redelivery and injector.first_redelivery:
                         reading_actions = injector.first_redelivery.reading_actions(raised)
-                    is_expected = is_expected_error(raised, sim, injector.injected)
+                    is_expected = is_expected_error(raised, sim, injector.judge)
                     raise
                 finally:
                     injector.disarm()

@@ -4,8 +4,8 @@ An *injection point* is one kind of fault at one operation of a test run. Many i
 the same source line, and differ only in which message the server is handling. The search groups injection points by
 kind of fault and source line. It tries one injection point from every group before it tries a second point from any
 group. In this order, the search reaches every source line early, even if the test sends many messages. The points
-that `Ranking` puts last come after all of these rounds. When the budget has ended, `PlaceKills` knows which places have
-had no kill.
+at PALM's own steps come after all of these rounds. When the budget has ended, `pop_planned` has the faults of
+`palm.search.planner` that are still missing.
 
 Some races need two changes of timing: one call must start late, and another must be held up until that one has ended.
 So each run that delays the start of a function is repeated with a longer delay in the calls that overtook it.
@@ -25,16 +25,16 @@ from math import inf
 from typing import NamedTuple
 
 from palm.core.application_errors import label_of
-from palm.sim.places import FunctionPlace, describe_places
+from palm.search.faults import FAULTS, LONG_FAULTS, PLANNED_FAULTS
+from palm.search.planner import Aim, aim_of, faults_at, palms_own_steps, phase_of, plan_faults
+from palm.sim.places import describe_places
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Execution, Step
 from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.injection.injector import MILLISECONDS, Opportunity
-from palm.testing.injection.place_kills import PlaceKills
-from palm.testing.injection.plan import LONG_FAULTS, REQUEST, REROUTE, Plan, Point, faults_at
-from palm.testing.injection.ranking import Ranking
+from palm.testing.injection.plan import REQUEST, REROUTE, Plan, Point
 from palm.testing.injection.runner import Run
 from palm.testing.web.errors import ExplainedByFault
 
@@ -73,8 +73,8 @@ class Candidate(NamedTuple):
     order: int
     plan: Plan
     group: Hashable
-    killed_line: SourceLine | None = None
-    """The user's line after whose commit or request this run kills the process, if it does."""
+    aim: Aim | None = None
+    """The planned fault that this run tries, if any."""
 
     @property
     def is_in_first_round(self) -> bool:
@@ -84,7 +84,7 @@ class Candidate(NamedTuple):
 class _Choice(NamedTuple):
     point: Point
     weight: float
-    killed_line: SourceLine | None
+    aim: Aim | None = None
 
 
 @dataclass(slots=True)
@@ -102,9 +102,9 @@ class Coverage:
     expected_errors: Counter[str] = field(default_factory=Counter)
     """The number of runs that ended with an acceptable error, by the name of that error."""
     early_ends: int = 0
-    """How many of those runs count towards a warning: not those of a web request's error, nor `place_runs`."""
-    place_runs: int = 0
-    """The number of runs that were made only to give a place its kill."""
+    """How many of those runs count towards a warning: not those of a web request's error, nor `overtime_runs`."""
+    overtime_runs: int = 0
+    """The number of runs that were made after the budget had ended."""
     excused_runs: int = 0
     """The number of runs that failed before a task's redelivery, and passed when the test was held until then."""
     messages_affected: int = 0
@@ -112,10 +112,8 @@ class Coverage:
     """An effect of a server at which `explore` cannot inject faults, if there is one."""
     lines: dict[SourceLine, bool] = field(default_factory=dict)
     """The source lines that have a fault point, and for each whether a fault was injected there."""
-    killed_lines: set[SourceLine] = field(default_factory=set)
-    """The `killed_line` of each run so far, in any Hypothesis example."""
-    places: dict[FunctionPlace, bool] = field(default_factory=dict)
-    """The places of the lasting writes, and for each whether it has had a kill. Empty once a run has failed."""
+    aims: dict[Aim, bool] = field(default_factory=dict)
+    """The planned faults of all Hypothesis examples, and whether each has been tried. Empty once a run has failed."""
     divergence: str = ""
     """The first step at which a run differed from the fault-free run before its own fault, if any did."""
     cpu_s: float = 0.0
@@ -141,8 +139,10 @@ class Coverage:
         if self.expected_errors:
             names = ", ".join(self.expected_errors)
             text += f"; in {self.expected_errors.total()} runs the fault reached the caller as {names}"
-        if missed := [place for place, is_killed in self.places.items() if not is_killed]:
-            text += f"; the budget ended before a kill after {describe_places(missed)}"
+        for fault in PLANNED_FAULTS:
+            if missed := [aim.place for aim, is_tried in self.aims.items() if aim.fault == fault and not is_tried]:
+                position = "after" if phase_of(fault) == "after" else "at"
+                text += f"; the budget ended before a {FAULTS[fault].noun} {position} {describe_places(missed)}"
         return text
 
 
@@ -178,7 +178,7 @@ class Search:
         self._pair_counts = Counter[Hashable]()
         self._fault_free: dict[int, list[Step]] = {}
         """The steps of the run without faults, for each seed."""
-        self.place_kills = PlaceKills(coverage.places)
+        self._known_aims: set[Aim] = set()
         self._add_singles(baseline)
         for number in range(1, OTHER_SEEDS + 1):
             priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
@@ -201,33 +201,23 @@ class Search:
         queue = self._pairs if self._pairs and prefers_pairs else self._singles
         return heappop(queue) if queue else None
 
-    def pop_missing_kill(self) -> Candidate | None:
-        """Return a kill for a line that commits or sends a request and has not had one, or None if all have."""
-        kills = (candidate for candidate in self._singles if candidate.killed_line is not None)
-        missing = [candidate for candidate in kills if candidate.killed_line not in self._coverage.killed_lines]
+    def pop_planned(self) -> Candidate | None:
+        """Return a planned fault that has not been tried, beginning with the kills, or None if there is none."""
+        missing = [item for item in self._singles if item.aim is not None and not self._coverage.aims[item.aim]]
         if not missing:
             return None
-        first = min(missing)
+        first = min(missing, key=lambda item: (item.plan.points[0].fault != "kill", item.priority, item.order))
         self._singles.remove(first)
         heapify(self._singles)
         return first
 
-    def next_place_kill(self) -> Candidate | None:
-        """Return a kill for a place that has had none, or None if all have."""
-        return next((self._kills_at(place)[0] for place in self.place_kills.missing()), None)
-
-    def _kills_at(self, place: FunctionPlace) -> list[Candidate]:
-        plans = self.place_kills.plans_at(place)
-        return [Candidate(1, next(self._order), plan, PlaceGroup(place)) for plan in plans]
-
-    def keep_only(self, group: Hashable) -> None:
-        """Restrict the search to the given kind of fault at the given source line. This combination is already known to
-        make the test fail.
+    def keep_only(self, group: Hashable, aim: Aim | None) -> None:
+        """Restrict the search to the kind of fault and the source line that are known to make the test fail, beginning
+        with the same place.
         """
         wanted = group[0] if isinstance(group, PairGroup) else group
-        self._singles = sorted(candidate for candidate in self._singles if candidate.group == wanted)
-        if isinstance(group, PlaceGroup):
-            self._singles = self._kills_at(group.place)
+        kept = (item for item in self._singles if item.group == wanted)
+        self._singles = sorted(item._replace(priority=-1) if aim and item.aim == aim else item for item in kept)
         self._tries_pairs = type(group) is PairGroup
 
     def keep_only_delays(self) -> None:
@@ -235,30 +225,27 @@ class Search:
         self._singles = sorted(item for item in self._singles if item.plan.is_only_delayed)
         self._pairs, self._tries_pairs = [], False
 
-    def record_run(self, candidate: Candidate, run: Run) -> None:
+    def record_run(self, candidate: Candidate, run: Run, *, is_overtime: bool = False) -> None:
         coverage, faults = self._coverage, len(run.plan.points)
         coverage.tried[candidate.group] += 1
-        if candidate.killed_line is not None:
-            coverage.killed_lines.add(candidate.killed_line)
-        self.place_kills.note_tried(candidate.plan)
-        is_for_place = isinstance(candidate.group, PlaceGroup)
-        coverage.place_runs += is_for_place
+        coverage.overtime_runs += is_overtime
         coverage.seeds_tried += faults == 0
         is_pair, is_complete = type(candidate.group) is PairGroup, 0 < faults == len(run.injected)
         is_reroute = faults == 1 and run.plan.points[0].fault == REROUTE
         coverage.reroutes_tried += is_complete and is_reroute
         coverage.points_tried += is_complete and not is_pair and not is_reroute
-        coverage.points = max(coverage.points, coverage.points_tried)  # only another seed may have reached the place
         coverage.pairs_tried += is_complete and is_pair
         coverage.lines.update((fault.step.source, True) for fault in run.injected if fault.step.source)
         divergence = _divergence(run, self._fault_free[run.plan.seed]) if faults else ""
         coverage.divergence = coverage.divergence or divergence
+        if candidate.aim is not None and (run.injected or not divergence):  # otherwise it is tried at another step
+            coverage.aims[candidate.aim] = True
         if faults == 1 and not run.injected and not divergence and not is_reroute:
             coverage.points -= 1  # the injector spared a store's last replica
         if run.error is not None and run.is_error_expected:
             coverage.expected_errors[label_of(run.error)] += 1
             is_request = any(isinstance(cause, ExplainedByFault) for cause in causes(run.error))
-            coverage.early_ends += not is_request and not is_for_place
+            coverage.early_ends += not is_request and not is_overtime
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if run.plan == self._probe and run.is_error_expected:
             self._put_delays_first()
@@ -276,16 +263,19 @@ class Search:
         each code location that `run` reached and no earlier run did.
         """
         self._fault_free[run.plan.seed] = run.timeline.steps
-        ranking = Ranking(run.timeline)
-        if "kill" in self._faults:
-            self.place_kills.add_writes(run, ranking)
+        own_steps = palms_own_steps(run.timeline.steps)
+        new_aims = self._add_aims(run, own_steps)
         groups: dict[Hashable, list[_Choice]] = defaultdict(list)
         best_of_line: dict[SourceLine, tuple[float, Hashable]] = {}
         for opportunity in run.opportunities:
-            if opportunity.site not in self._known_sites:
-                for choice in self._choices_at(opportunity, ranking):
-                    is_last = choice.weight >= LAST_WEIGHT
-                    group: Hashable = choice.point.fault, opportunity.site, is_last
+            is_new = opportunity.site not in self._known_sites
+            for choice in self._choices_at(opportunity, own_steps) if is_new or new_aims else ():
+                fault, is_last = choice.point.fault, choice.weight >= LAST_WEIGHT
+                is_planned = fault in PLANNED_FAULTS and opportunity.phase == phase_of(fault) and not is_last
+                if is_planned and (planned := aim_of(fault, opportunity.step)) in new_aims:
+                    choice = choice._replace(aim=planned)
+                if is_new or choice.aim is not None:
+                    group: Hashable = fault, opportunity.site, is_last
                     groups[group].append(choice)
                     line = opportunity.step.source
                     if line and not is_last and choice.weight < best_of_line.get(line, (inf,))[0]:
@@ -297,9 +287,20 @@ class Search:
         for group, points in groups.items():
             self._coverage.points += len(points)
             for rank, index in enumerate(_evenly_spread(len(points)), self._coverage.tried[group]):
-                point, weight, killed_line = points[index]
+                point, weight, aim = points[index]
                 plan = Plan(run.plan.seed, (point,))
-                heappush(self._singles, Candidate(rank + weight, next(self._order), plan, group, killed_line))
+                heappush(self._singles, Candidate(rank + weight, next(self._order), plan, group, aim))
+
+    def _add_aims(self, run: Run, own_steps: set[Step]) -> set[Aim]:
+        """Return the planned faults that only this run has made possible."""
+        in_client = {opportunity.step: opportunity.is_in_client for opportunity in run.opportunities}
+        planned = plan_faults(list(in_client), in_client.__getitem__)
+        aims = [fault.aim for fault in planned if fault.fault in self._faults and fault.step not in own_steps]
+        for aim in aims:
+            self._coverage.aims.setdefault(aim, False)
+        new_aims = set(aims) - self._known_aims
+        self._known_aims |= new_aims
+        return new_aims
 
     def _add_reroutes(self, baseline: Run) -> None:
         ways = [(route, skips) for route in baseline.routes for skips in range(1, route.choices)]
@@ -320,12 +321,12 @@ class Search:
         overlapping = [other for other in neighbours if _overlap(request, other)]
         if not overlapping:
             return
-        ranking = Ranking(run.timeline)
+        own_steps = palms_own_steps(run.timeline.steps)
         for opportunity in run.opportunities:
             if opportunity.step.execution not in (request, *overlapping):
                 continue
             group = StaggerGroup(first.group, opportunity.site)
-            for point, weight, _ in self._choices_at(opportunity, ranking):
+            for point, weight, _ in self._choices_at(opportunity, own_steps):
                 # All reroutes share this limit, because a test may send many equal requests at once.
                 if point.fault == "delay" and (rank := self._pair_counts[REROUTE, opportunity.site]) < MAX_STAGGERS:
                     self._pair_counts[REROUTE, opportunity.site] += 1
@@ -391,7 +392,7 @@ class Search:
         [late] = run.injected
         if (late.point.fault, late.point.kind) != ("delay", START):
             return
-        ranking = Ranking(run.timeline)
+        own_steps = palms_own_steps(run.timeline.steps)
         for step, phase, site, _ in run.opportunities:
             if step.execution is late.step.execution or step.at_ns >= late.until_ns or not is_midway(step, phase):
                 continue
@@ -401,7 +402,7 @@ class Search:
                 self._coverage.points += 1
                 # A delay lasts at least twice as long as any function, so the late call ends within this one.
                 held = Point("delay", phase, step.kind, step.number, late.point.duration_ms * 3 // 2)
-                priority = rank + STAGGER_WEIGHT + 0.3 * (not step.writes) + self._penalty(held, step, ranking)
+                priority = rank + STAGGER_WEIGHT + 0.3 * (not step.writes) + self._penalty(held, step, own_steps)
                 plan = Plan(run.plan.seed, (late.point, held))
                 heappush(self._singles, Candidate(priority, next(self._order), plan, group))
 
@@ -414,7 +415,7 @@ class Search:
         """
         [injected] = run.injected
         affected = injected.step.execution
-        ranking = Ranking(run.timeline)
+        own_steps = palms_own_steps(run.timeline.steps)
         first_weight = first.priority if first.priority >= LAST_WEIGHT else first.priority % 1
 
         def tier(opportunity: Opportunity) -> int:
@@ -424,7 +425,7 @@ class Search:
             return 1 if affected is not None and execution is not None and execution.message == affected.message else 3
 
         for opportunity in sorted(run.opportunities, key=tier)[:MAX_SECOND_FAULTS]:
-            for point, weight, _ in self._choices_at(opportunity, ranking):
+            for point, weight, _ in self._choices_at(opportunity, own_steps):
                 if injected.point.fault in LONG_FAULTS and point.fault in LONG_FAULTS:
                     continue  # together they would be one much longer pause than the test has asked for
                 group = PairGroup(first.group, (point.fault, opportunity.site, tier(opportunity)))
@@ -433,7 +434,7 @@ class Search:
                 plan = Plan(run.plan.seed, (injected.point, point))
                 heappush(self._pairs, Candidate(priority, next(self._order), plan, group))
 
-    def _choices_at(self, opportunity: Opportunity, ranking: Ranking) -> Iterator[_Choice]:
+    def _choices_at(self, opportunity: Opportunity, own_steps: set[Step]) -> Iterator[_Choice]:
         step = opportunity.step
         is_journal = step.kind == "journal" or (step.kind == "postgres" and not (step.source or step.execution))
         for fault, weight in faults_at(step, opportunity.phase).items():
@@ -441,17 +442,12 @@ class Search:
                 continue  # an exception from a source or a sink ends the run by design
             if fault in self._faults and step.outcome != STORE_NOT_READY:
                 point = Point(fault, opportunity.phase, step.kind, step.number, self._durations.get(fault, 0))
-                killed_line = step.source if ranking.is_essential(point, step) else None
-                yield _Choice(point, weight + self._penalty(point, step, ranking), killed_line)
+                yield _Choice(point, weight + self._penalty(point, step, own_steps))
 
-    def _penalty(self, point: Point, step: Step, ranking: Ranking) -> int:
-        return LAST_WEIGHT if self._ranks_last and ranking.is_last(point, step) else 0
-
-
-class PlaceGroup(NamedTuple):
-    """The kills after the writes at one place."""
-
-    place: FunctionPlace
+    def _penalty(self, point: Point, step: Step, own_steps: set[Step]) -> int:
+        # The transaction rolls back, as it does after a kill before its next statement.
+        is_rollback = point[:2] == ("kill", "after") and step.writes and step.is_uncommitted
+        return LAST_WEIGHT if self._ranks_last and (is_rollback or step in own_steps) else 0
 
 
 class PairGroup(NamedTuple):

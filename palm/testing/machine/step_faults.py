@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.scenario.fault_names import as_fault
+from palm.search.planner import faults_at
 from palm.sim.history import Interval
-from palm.sim.timeline.model import CALL, RETURN, START, STORE, STORE_NOT_READY, Execution, Step
+from palm.sim.timeline.model import CALL, RETURN, START, STORE_NOT_READY, Execution, Step
 from palm.sim.user_code.effects import Delay, Effect, Fault, Phase
-from palm.testing.faults import has_last_replica
 from palm.testing.injection.descriptions import describe_faults
 from palm.testing.injection.injector import Injector, Limits
-from palm.testing.injection.plan import Plan, Point, faults_at
+from palm.testing.injection.plan import Plan, Point
 from palm.testing.injection.redelivery import changes_data
 from palm.testing.machine.clock import ACROSS_S
 from palm.testing.simulate import CLIENT_HOST, Simulation
@@ -166,8 +166,8 @@ class StepInjector(Injector):
             self.moments[trace].append((step, phase))
         fault = self._take_due_fault(step, traces)
         if fault is None:
-            return self._slow_write(step, effect) if phase == "before" and self.slows_writes else None
-        if fault.kind == "kill" and has_last_replica(self._sim, step.instance):
+            return self._slow_write(step) if phase == "before" and self.slows_writes else None
+        if fault.kind == "kill" and self._has_last_replica(step):
             return None
         if fault.kind in ("cut", "cut-service"):
             self._cut(step, fault)
@@ -199,7 +199,7 @@ class StepInjector(Injector):
             self.moments[trace].append((step, phase))
         fault = self._take_due_fault(step, traces, only_delays=True)
         if fault is None:
-            return self._slow_write(step, effect) if phase == "before" and self.slows_writes else None
+            return self._slow_write(step) if phase == "before" and self.slows_writes else None
         return self._inject_pending(fault, step, phase, effect)
 
     def _inject_pending(self, fault: _Pending, step: Step, phase: Phase, effect: Effect) -> Fault | None:
@@ -215,14 +215,11 @@ class StepInjector(Injector):
         self._sim.cut(f"{step.instance} <-> {other_end}", fault.duration_s)
         self._sim.timeline.steps[-1].execution = step.execution
 
-    def _slow_write(self, step: Step, effect: Effect) -> Fault | None:
+    def _slow_write(self, step: Step) -> Fault | None:
         assert step.execution is not None, "a function is running"
         if not changes_data(step) or self._slowed_writes[step.execution] >= MAX_SLOW_WRITES:
             return None
         self._slowed_writes[step.execution] += 1
-        if step.kind in (STORE, CALL):
-            effect.fault = Delay(SLOW_WRITE_NS)  # see `Injector._inject`
-            return None
         return Delay(SLOW_WRITE_NS)
 
     def _take_due_fault(self, step: Step, traces: list[bytes], *, only_delays: bool = False) -> _Pending | None:

@@ -13,6 +13,8 @@ from math import ceil
 from typing import NamedTuple
 
 from palm.errors import BadRequest
+from palm.search.faults import FAULTS
+from palm.search.planner import Aim
 from palm.sim.places import FunctionPlace, following_places
 from palm.sim.timeline.explain import Explanation, explain, location
 from palm.sim.timeline.model import RETURN, START, Step
@@ -20,7 +22,7 @@ from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.findings.facts import RESULT
 from palm.testing.injection.descriptions import describe_faults
-from palm.testing.injection.plan import FAULTS, Plan, Point
+from palm.testing.injection.plan import Plan, Point
 from palm.testing.injection.runner import GC_THRESHOLDS, Run
 from palm.testing.injection.search import Candidate, Coverage, Search, is_midway
 from palm.testing.server_check.arguments import blank_call
@@ -130,7 +132,7 @@ class Checker:
         self._failed: list[ServerFinding] = []
         self._queue: list[_Turn] = []
         self._planned: set[tuple[Workload, bool]] = set()
-        self._is_killed: dict[FunctionPlace, bool] = {}
+        self._is_tried: dict[Aim, bool] = {}
         gc.set_threshold(*GC_THRESHOLDS)
 
     def check(
@@ -193,7 +195,8 @@ class Checker:
         if self._prober and not report.errors:
             report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
             places = (place for name in report.checked for place in self._trials.evidence[name].places)
-            report.without_kill = [place for place in places if not self._is_killed.get(place)]
+            killed = {aim.place for aim, is_tried in self._is_tried.items() if is_tried and aim.fault == "kill"}
+            report.without_kill = [place for place in places if place not in killed]
         # A function whose calls have all failed may work in a state that has yet to be tried.
         is_probing = self._prober is not None and not self._prober.is_finished
         needs_runs = any(is_probing or "the budget ended" in reason for reason in report.not_checked.values())
@@ -318,11 +321,15 @@ class Checker:
         faults = set(FAULTS) - {"delay"} if item.has_faults else {"delay"}
         run = trial.run if item.has_faults else _with_race_windows(trial.run, item.workload)
         # The weights decide which runs are required, and `Repeats` skips those that would show nothing new.
-        search = Search(run, Coverage(places=self._is_killed), faults, PAUSE_MS, pairs=False, ranks_last=False)
+        search = Search(run, Coverage(aims=self._is_tried), faults, PAUSE_MS, pairs=False, ranks_last=False)
         repeats = Repeats()
         # The steps do not show what calls do in shared memory, and a replay has the time to try every timing.
         skips_nothing = item.workload.shares_instance or self._prober is None
         waiting: list[tuple[bool, Candidate]] = []
+
+        def lacks_kill(found: Candidate) -> bool:
+            return found.aim is not None and found.aim.fault == "kill" and not self._is_tried[found.aim]
+
         while True:
             repeats.add(trial)
             preambles = [] if skips_nothing else preamble_steps(trial.executions)
@@ -332,13 +339,11 @@ class Checker:
                     is_in_preamble = any(_is_at(found.plan.points[-1], step) for step in preambles)
                     waiting.append((is_in_preamble or not _is_required(item, found, run), found))
             skipped = set() if skips_nothing else {found.plan for _, found in waiting if repeats.has(found.plan)}
-            for plan in skipped:
-                search.place_kills.note_tried(plan)
+            self._is_tried.update((found.aim, True) for _, found in waiting if found.aim and found.plan in skipped)
             waiting = sorted(entry for entry in waiting if entry[1].plan not in skipped)
             if self._only_required:  # of the optional runs, keep only a kill for each place that has had none
-                kills = {search.place_kills.plans_at(place)[0] for place in search.place_kills.missing()}
                 waiting = [
-                    (is_optional, found) for is_optional, found in waiting if not is_optional or found.plan in kills
+                    (is_optional, found) for is_optional, found in waiting if not is_optional or lacks_kill(found)
                 ]
             if not waiting:
                 break

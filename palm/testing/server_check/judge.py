@@ -10,6 +10,7 @@ from functools import cache, cached_property, partial
 from itertools import pairwise, permutations, product
 from typing import Any, NamedTuple
 
+from palm.search.faults import LONG_FAULTS
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import RETURN, START, Execution
 from palm.sim.timeline.races import likeliest_race
@@ -17,7 +18,7 @@ from palm.sim.timeline.targets import targets_of
 from palm.testing.findings.facts import RESULT, TASK, Fact
 from palm.testing.findings.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.injection.injector import MILLISECONDS, Hang
-from palm.testing.injection.plan import LONG_FAULTS, Plan, Point
+from palm.testing.injection.plan import Plan, Point
 from palm.testing.injection.search import longest_function_ns
 from palm.testing.server_check.calls import Call, Workload
 from palm.testing.server_check.error_ids import error_id

@@ -22,7 +22,6 @@ from palm.sim.cluster import Cluster
 from palm.sim.host import Host
 from palm.sim.libraries.sqlalchemy.engines import engine_class, with_own_pool
 from palm.sim.portal import SimWorld
-from palm.sim.timeline.functions import error_types_of
 from palm.sim.timeline.model import Timeline
 from palm.sim.timeline.requests import with_await_steps
 from palm.sim.user_code.concurrency.eventloop import SimEventLoop
@@ -102,7 +101,7 @@ class Libraries:
             return (yield from call(*args, **options))
         except PalmError as error:
             if execution is not None and not execution.outcome:
-                execution.error_types += error_types_of(error)
+                self._timeline.on_error(execution, error)
             raise
 
     # -- asyncio.run, with which Flask and Django call async views ----------------------------------------------------

@@ -9,9 +9,10 @@ from itertools import count
 import pytest
 
 import palm
+from palm.search.faults import FAULTS
 from palm.testing.explorer import exploration
 from palm.testing.explorer.exploration import Exploration, Options
-from palm.testing.injection.plan import FAULTS, Plan
+from palm.testing.injection.plan import Plan
 from palm.testing.injection.runner import Runner
 from palm.testing.isolation.module_state import ModuleState
 

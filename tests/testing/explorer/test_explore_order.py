@@ -14,10 +14,10 @@ from hypothesis import given, settings, strategies
 
 import palm
 from palm.journal import schema
+from palm.search.faults import FAULTS
 from palm.sim.timeline.explain import explain
 from palm.testing import Simulation, explore
 from palm.testing.explorer import exploration
-from palm.testing.injection.plan import FAULTS
 from palm.testing.injection.runner import Runner
 from palm.testing.injection.search import LAST_WEIGHT, Coverage, Search
 

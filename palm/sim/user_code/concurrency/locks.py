@@ -15,6 +15,7 @@ from typing import Any
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.concurrency.stacks import getcurrent
 from palm.sim.user_code.environment import current_environment
+from palm.sim.user_code.origin import current_message
 
 allocate = threading.Lock
 """The real `threading.Lock` constructor, which creates a real lock even while the sandbox is installed."""
@@ -45,6 +46,7 @@ class Lock:
             while not self._lock.acquire(False):
                 remaining_ns = None if deadline is None else deadline - environment.monotonic()
                 if remaining_ns is not None and remaining_ns <= 0:
+                    _note_expired_wait(environment.process)
                     return False
                 if self._holder not in (None, environment.process):
                     self._holder.at_end(self._release_if_orphaned)
@@ -78,6 +80,12 @@ class Lock:
 
     def __exit__(self, *raised: object) -> None:
         self.release()
+
+
+def _note_expired_wait(process: Any) -> None:
+    """An exception that follows is a timeout, whatever its class is."""
+    if process is not None and current_message() is not None:
+        process.state.wait_expired_ns = process.kernel.now
 
 
 class RLock:

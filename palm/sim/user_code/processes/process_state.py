@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ class ProcessState:
         caches: The `lru_cache` function that the process uses in place of each, if `ProcessCache` separates them.
         entry_points: The server's factory and class, or the function of a scenario's program, that the process runs.
         error_classes: Its classes of application errors by path, once it has needed them.
+        wait_expired_ns: When a function's wait for a lock, an event or a condition has last timed out.
         serial: The last number returned by `next_serial`.
     """
 
@@ -49,6 +51,7 @@ class ProcessState:
     caches: dict[Any, Any] | None = None
     entry_points: tuple[object, ...] = ()
     error_classes: dict[str, type] | None = None
+    wait_expired_ns: float = -inf
     serial: int = 0
 
     def next_serial(self) -> int:
