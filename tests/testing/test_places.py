@@ -232,7 +232,8 @@ def test_kills_at_other_places_follow_all_the_runs_of_an_explicit_budget(load, s
     slow_runs.clear()
     explore(lambda sim: order(shop, sim))()
     assert [run.plan for run in slow_runs[: len(within_budget)]] == within_budget
-    assert {run.plan.points[0][:2] for run in slow_runs[len(within_budget) :]} == {("kill", "after")}
+    are_kills = [run.plan.points[0][:2] == ("kill", "after") for run in slow_runs[len(within_budget) :]]
+    assert are_kills[0] and are_kills == sorted(are_kills, reverse=True)
 
 
 def test_hypothesis_shrinks_a_failure_at_a_place(load, slow_runs, monkeypatch):
@@ -281,7 +282,7 @@ def test_kills_at_other_places_cause_no_warning_about_runs_that_end_early(load, 
         )
     )
     explore(faults=["kill", "delay"])(lambda sim: order(shop, sim, count=1))()
-    assert sum(run.is_error_expected for run in slow_runs) > len(slow_runs) / 2
+    assert sum(run.is_error_expected for run in slow_runs) > 8  # most of the runs within the budget are delays
     assert not [warning for warning in recwarn if "most runs" in str(warning.message)]
 
 

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from palm.core.application_errors import label_of
 from palm.search.faults import FAULTS, LONG_FAULTS, PLANNED_FAULTS
-from palm.search.planner import Aim, aim_of, faults_at, palms_own_steps, phase_of, plan_faults
+from palm.search.planner import Aim, faults_at, palms_own_steps, phase_of, plan_faults
 from palm.sim.places import describe_places
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.functions import causes
@@ -211,6 +211,13 @@ class Search:
         heapify(self._singles)
         return first
 
+    def abandon(self) -> None:
+        """Stop counting the faults that are left, because another search will plan them again."""
+        self._coverage.points -= sum(
+            bool(item.plan.points) and item.plan.points[0].fault != REROUTE for item in self._singles
+        )
+        self._coverage.aims = {aim: True for aim, is_tried in self._coverage.aims.items() if is_tried}
+
     def keep_only(self, group: Hashable, aim: Aim | None) -> None:
         """Restrict the search to the kind of fault and the source line that are known to make the test fail, beginning
         with the same place.
@@ -238,7 +245,7 @@ class Search:
         coverage.lines.update((fault.step.source, True) for fault in run.injected if fault.step.source)
         divergence = _divergence(run, self._fault_free[run.plan.seed]) if faults else ""
         coverage.divergence = coverage.divergence or divergence
-        if candidate.aim is not None and (run.injected or not divergence):  # otherwise it is tried at another step
+        if candidate.aim is not None and (run.injected or not divergence):
             coverage.aims[candidate.aim] = True
         if faults == 1 and not run.injected and not divergence and not is_reroute:
             coverage.points -= 1  # the injector spared a store's last replica
@@ -271,9 +278,7 @@ class Search:
             is_new = opportunity.site not in self._known_sites
             for choice in self._choices_at(opportunity, own_steps) if is_new or new_aims else ():
                 fault, is_last = choice.point.fault, choice.weight >= LAST_WEIGHT
-                is_planned = fault in PLANNED_FAULTS and opportunity.phase == phase_of(fault) and not is_last
-                if is_planned and (planned := aim_of(fault, opportunity.step)) in new_aims:
-                    choice = choice._replace(aim=planned)
+                choice = choice._replace(aim=new_aims.get((fault, opportunity.phase, opportunity.step)))
                 if is_new or choice.aim is not None:
                     group: Hashable = fault, opportunity.site, is_last
                     groups[group].append(choice)
@@ -291,15 +296,16 @@ class Search:
                 plan = Plan(run.plan.seed, (point,))
                 heappush(self._singles, Candidate(rank + weight, next(self._order), plan, group, aim))
 
-    def _add_aims(self, run: Run, own_steps: set[Step]) -> set[Aim]:
-        """Return the planned faults that only this run has made possible."""
+    def _add_aims(self, run: Run, own_steps: set[Step]) -> dict[tuple[str, Phase, Step], Aim]:
+        """Return the first planned fault of each aim that no earlier run has made possible."""
         in_client = {opportunity.step: opportunity.is_in_client for opportunity in run.opportunities}
-        planned = plan_faults(list(in_client), in_client.__getitem__)
-        aims = [fault.aim for fault in planned if fault.fault in self._faults and fault.step not in own_steps]
-        for aim in aims:
-            self._coverage.aims.setdefault(aim, False)
-        new_aims = set(aims) - self._known_aims
-        self._known_aims |= new_aims
+        new_aims = {}
+        for planned in plan_faults(list(in_client), in_client.__getitem__):
+            aim = planned.aim
+            if planned.fault in self._faults and planned.step not in own_steps and aim not in self._known_aims:
+                self._known_aims.add(aim)
+                self._coverage.aims.setdefault(aim, False)
+                new_aims[planned.fault, planned.phase, planned.step] = aim
         return new_aims
 
     def _add_reroutes(self, baseline: Run) -> None:

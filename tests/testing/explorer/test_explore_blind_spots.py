@@ -110,13 +110,12 @@ def test_a_database_that_is_opened_from_c_is_noticed(tmp_path):
 
 
 @needs_linux
-def test_coverage_is_not_full_if_a_write_was_not_simulated(tmp_path, capsys):
-    with (
-        open(tmp_path / "out.csv", "wb", buffering=0) as file,
-        pytest.warns(WeakTestWarning, match="wrote to .*out.csv"),
-    ):
-        explore(budget_s=0.01)(calling(lambda: file.write(b"x"))[1])()
-    assert "covered an unknown share" in capsys.readouterr().out
+def test_write_that_was_not_simulated_is_inconclusive_unless_it_is_accepted(tmp_path):
+    with open(tmp_path / "out.csv", "wb", buffering=0) as file:
+        test = calling(lambda: file.write(b"x"))[1]
+        with pytest.raises(HarnessError, match=r'inconclusive.*wrote to .*out.csv.*allow_blind=\["unseen-writes"\]'):
+            explore(budget_s=0.01)(test)()
+        explore(budget_s=0.01, allow_blind=["unseen-writes"])(test)()
 
 
 def writing(write):
@@ -126,7 +125,7 @@ def writing(write):
     return explore(budget_s=0.01)(test)
 
 
-def test_coverage_is_not_full_if_c_code_wrote_a_file_and_closed_it(tmp_path, capsys):
+def test_file_that_c_code_wrote_and_closed_is_inconclusive(tmp_path):
     frame, parquet = pytest.importorskip("pandas").DataFrame({"a": [1]}), pytest.importorskip("pyarrow.parquet")
     table = pytest.importorskip("pyarrow").table(frame)
 
@@ -140,9 +139,8 @@ def test_coverage_is_not_full_if_c_code_wrote_a_file_and_closed_it(tmp_path, cap
         lambda folder: frame.to_parquet(tmp_path / "out.parquet"),  # it exists now, and keeps its size
         write_and_rename,
     ):
-        with pytest.warns(WeakTestWarning, match=r"wrote to .*\.parquet"):
+        with pytest.raises(HarnessError, match=r"inconclusive.*wrote to .*\.parquet"):
             writing(write)()
-        assert "covered an unknown share" in capsys.readouterr().out
 
 
 def test_simulated_writes_do_not_count_as_writes_from_c(tmp_path, capsys):
