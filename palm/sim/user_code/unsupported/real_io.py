@@ -4,29 +4,38 @@ The sandbox cannot intercept such I/O, so it watches the real process's file des
 Whatever happens to a descriptor while a server's code is running is attributed to that code. A file that C code
 closes again at once is noticed by its size and modification time, and a socket of the `_socket` module by its audit
 events. Linux keeps no per-thread record of other closed sockets: the counters in /proc omit `send` and `recv`.
+
+Real threads, such as a debugger's, use descriptors at the same time. So a socket is left out if this process has
+accepted it, or if data has only arrived on it. Once Python code uses a socket, its calls tell who is responsible.
+Logs are not effects, wherever their handlers send them.
 """
 
 from __future__ import annotations
 
-import _socket
+import logging
+import os
 import posix  # the sandbox patches `os`
 import re
 import select
+import socket
 import sqlite3
+import ssl
 import stat
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from types import FrameType
 from typing import Any, NamedTuple
 
-from palm.ports.transport import DIALED_PORTS
 from palm.sim.user_code import direct_writes
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, outside_user_code
 from palm.sim.user_code.filesystem.file_versions import FileVersions
 from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.patching.patches import Patches
 from palm.sim.user_code.patching.references import instances_of
+from palm.sim.user_code.unsupported import real_sockets
 from palm.sim.user_code.unsupported.refusals import KAFKA_CLIENT
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
@@ -73,12 +82,17 @@ class RealIO:
         # Python 3.11 may call a profiler that was unset during a garbage collection, and crashes if it has been freed.
         self._profiler = self._on_profile_event
         self._is_in_server = False
+        self._newly_followed: set[object] = set()
         self._poller: Any = None
         self._lowest_free = -1
         self._inodes: dict[int, int] = {}
-        self._peers: dict[int, str] = {}
+        self._peers: dict[int, tuple[str, int | None]] = {}
+        """The peer of each connection, and the number of segments that were sent to it."""
         self._unconnected: set[int] = set()
         """The sockets that a server has created, and may connect later."""
+        self._listening_ports: set[int | None] = set()
+        self._python_sockets: set[int] = set()
+        """The inodes of the sockets that Python code has used."""
         self._files: dict[int, tuple[str, tuple[int, int]]] = {}
         """The path of each file that is open for writing, and its size and time of modification."""
 
@@ -91,14 +105,17 @@ class RealIO:
         if RealIO.active is self:
             RealIO.active = None
         self.stop_following_calls()
+        if self.found:  # the next test of the same code must get the same verdict
+            _followed.difference_update(self._newly_followed)
         if self._poller is not None:
             self._poller.close()
 
     def follow_calls_once(self, code: object) -> None:
-        """Call `follow_calls`, unless an earlier simulation has done so for this function or class."""
+        """Call `follow_calls`, unless an earlier simulation has followed this function or class and found nothing."""
         key = getattr(code, "__code__", None) or (getattr(code, "__module__", ""), getattr(code, "__qualname__", ""))
         if key not in _followed:
             _followed.add(key)
+            self._newly_followed.add(key)
             self.follow_calls()
 
     def follow_calls(self, *, compares_files: bool = True) -> None:
@@ -132,7 +149,7 @@ class RealIO:
         if self._poller is not None:
             self._check(sys._getframe() if was_in_server else None)
         for path in self.versions.find_changed() if self._compares_versions else ():
-            if was_in_server and not _IGNORED.search(path):
+            if was_in_server and not _is_ignored(path):
                 self.found.setdefault(path, UnseenEffect(f"a library wrote to {path} from C", is_external=False))
         self._is_in_server = is_in_server
         if is_in_server and self._events_left > 0:
@@ -149,6 +166,13 @@ class RealIO:
         location = "" if caller is None else f"{caller.f_code.co_filename}:{caller.f_lineno}: "
         text = f"{location}{library or 'a library'} {action}"
         self.found.setdefault(action, UnseenEffect(text, is_external))
+
+    def on_socket_call(self, connection: Any, frame: FrameType) -> None:
+        """Note that Python code in any thread is about to use a real socket."""
+        with suppress(OSError):  # it is closed, or not connected
+            self._python_sockets.add(posix.fstat(connection.fileno()).st_ino)
+            if _is_server_running() and not _is_logging(frame) and (peer := _peer_of(connection.fileno())):
+                self.record(frame, _used_earlier(peer), "socket")
 
     def _update_profiler(self) -> None:
         """Profile only the servers' code, and leave another profiler alone."""
@@ -178,9 +202,9 @@ class RealIO:
     def _check(self, frame: FrameType | None, library: str = "") -> None:
         """Attribute what has happened since the last check to the code in `frame`, or to nobody if it is None."""
         changes = [
-            (f"used a real connection to {self._peers[descriptor]}, which was opened earlier: {_ADVICE}", True)
+            (_used_earlier(self._peers[descriptor][0]), True)
             for descriptor, _ in (self._poller.poll(0) if self._peers else ())
-            if descriptor in self._peers
+            if descriptor in self._peers and self._may_have_sent_from_c(descriptor)
         ]
         posix.close(lowest_free := posix.dup(self._poller.fileno()))
         for descriptor in list(self._unconnected):
@@ -195,16 +219,22 @@ class RealIO:
                 status = posix.fstat(descriptor)
                 self._files[descriptor] = path, (status.st_size, status.st_mtime_ns)
                 is_changed = self._files[descriptor][1] != version and status.st_ino == self._inodes[descriptor]
-                if is_changed and path not in self.simulated_paths:
+                if is_changed and path not in self.simulated_paths and not _is_ignored(path):
                     is_database = path.endswith(_DATABASE_SUFFIXES)
                     changes.append((f"wrote to {path}{f': {_ADVICE}' * is_database}", is_database))
         if changes and frame is not None and not is_importing() and "importlib" not in frame.f_code.co_filename:
             for action, is_external in changes:
                 self.record(frame, action, library, is_external=is_external)
 
+    def _may_have_sent_from_c(self, descriptor: int) -> bool:
+        peer, earlier = self._peers[descriptor]
+        sent = real_sockets.count_sent_segments(descriptor)
+        self._peers[descriptor] = peer, sent
+        return (sent is None or sent != earlier) and self._inodes.get(descriptor) not in self._python_sockets
+
     def _scan(self, *, is_in_server: bool) -> list[tuple[str, bool]]:
-        """Start watching the descriptors that are new, and describe the sockets among them."""
-        changes = []
+        """Start watching the descriptors that are new, and describe the connections among them."""
+        sockets = []
         known, self._inodes = self._inodes, {}
         for descriptor in map(int, posix.listdir("/proc/self/fd")):
             with suppress(OSError):
@@ -214,27 +244,87 @@ class RealIO:
                     continue
                 self._peers.pop(descriptor, None)
                 self._files.pop(descriptor, None)
-                if is_in_server and stat.S_ISSOCK(status.st_mode):
-                    self._unconnected.add(descriptor)  # it stays there if `_peer_of` raises
-                if stat.S_ISSOCK(status.st_mode) and (peer := _peer_of(descriptor)):
-                    self._peers[descriptor] = peer
-                    # An edge-triggered poll reports that data has arrived, even if it has been read since.
-                    if sys.platform == "linux":
-                        self._poller.register(descriptor, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
-                    changes.append((f"opened a real connection to {peer}, from C: {_ADVICE}", True))
+                self._unconnected.discard(descriptor)
+                if stat.S_ISSOCK(status.st_mode) and real_sockets.is_listening(descriptor):
+                    self._listening_ports.add(real_sockets.local_port_of(descriptor))
+                elif stat.S_ISSOCK(status.st_mode):
+                    sockets.append(descriptor)
                 elif stat.S_ISREG(status.st_mode) and status.st_nlink:
                     link = f"/proc/self/fd/{descriptor}"
                     if posix.lstat(link).st_mode & stat.S_IWUSR and not _is_ignored(path := posix.readlink(link)):
                         self._files[descriptor] = path, (-1, -1)
-                self._unconnected.discard(descriptor)
         self._unconnected &= self._inodes.keys()
+        self._unconnected.update(sockets if is_in_server else ())
+        peers = list(filter(None, map(self._watch_connection, sockets)))
         self._poller.poll(0)
-        return changes
+        return [(f"opened a real connection to {peer}, from C: {_ADVICE}", True) for peer in peers]
+
+    def _watch_connection(self, descriptor: int) -> str:
+        """Return the peer of a new socket, or "" if it cannot be the connection of a driver in C."""
+        with suppress(OSError):  # it is not connected
+            port, peer = real_sockets.local_port_of(descriptor), _peer_of(descriptor)
+            self._unconnected.discard(descriptor)
+            is_accepted = port is not None and port in self._listening_ports
+            is_same = posix.fstat(descriptor).st_ino == self._inodes[descriptor]  # a thread may have reused the number
+            if peer and is_same and not is_accepted and self._inodes[descriptor] not in self._python_sockets:
+                self._peers[descriptor] = peer, real_sockets.count_sent_segments(descriptor)
+                # An edge-triggered poll reports that data has arrived, even if it has been read since.
+                if sys.platform == "linux":
+                    self._poller.register(descriptor, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
+                return peer
+        return ""
+
+
+def install(patches: Patches) -> None:
+    """Report the calls with which Python code uses a real socket."""
+    for name in ("send", "sendall", "recv", "recv_into"):
+        patches.wrap(socket.socket, name, _reported)
+    for name in ("send", "write", "read"):
+        patches.wrap(ssl.SSLSocket, name, _reported)
+
+
+def _reported(real: Callable[..., Any]) -> Callable[..., Any]:
+    def call(connection: socket.socket, *args: Any, **named: Any) -> Any:
+        if (watcher := RealIO.active) is not None:
+            watcher.on_socket_call(connection, sys._getframe(1))
+        return real(connection, *args, **named)
+
+    return call
+
+
+def _used_earlier(peer: str) -> str:
+    return f"used a real connection to {peer}, which was opened earlier: {_ADVICE}"
+
+
+def _is_server_running() -> bool:
+    process = current_process()
+    return process is not None and process.state.is_server and not is_importing()
+
+
+def _is_logging(frame: FrameType | None) -> bool:
+    """Whether the server's code has reached this frame through the `logging` module."""
+    while frame is not None and not is_palm_file(frame.f_code.co_filename):
+        if frame.f_globals is vars(logging):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_ignored(path: str) -> bool:
-    """Whether a file matches `_IGNORED` or holds pytest's output. The plugin is loaded only under pytest."""
-    return bool(_IGNORED.search(path)) or path in getattr(sys.modules.get("palm.pytest_plugin"), "OUTPUT_PATHS", ())
+    """Whether a file matches `_IGNORED`, or holds a log or pytest's output. The plugin is loaded only under pytest."""
+    if _IGNORED.search(path) or path in getattr(sys.modules.get("palm.pytest_plugin"), "OUTPUT_PATHS", ()):
+        return True
+    with outside_user_code():
+        # No public list has the handlers of a `QueueListener`.
+        return any(_logs_to(reference(), os.path.realpath(path)) for reference in list(vars(logging)["_handlerList"]))
+
+
+def _logs_to(handler: logging.Handler | None, path: str) -> bool:
+    name = getattr(handler, "baseFilename", None) or getattr(getattr(handler, "stream", None), "name", None)
+    if not isinstance(name, str):
+        return False
+    name = os.path.realpath(name)
+    return path == name or (hasattr(handler, "rotate") and path.startswith(f"{name}."))
 
 
 @cache
@@ -245,35 +335,27 @@ def _install_audit_hook() -> None:
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Record that a server addresses a real socket or opens SQLite by itself, even if it closes them at once."""
-    if event not in _OPENING_EVENTS or RealIO.active is None:
+    if event not in _OPENING_EVENTS or (watcher := RealIO.active) is None:
         return
-    process, frame, address = current_process(), sys._getframe(1), arguments[-1]
-    if process is None or not process.state.is_server or address is None or is_importing():
+    frame, address = sys._getframe(1), arguments[-1]
+    if event != "sqlite3.connect" and current_process() is None:
+        watcher.on_socket_call(arguments[0], frame)
+    if not _is_server_running() or address is None or _is_logging(frame):
         return
     if event == "sqlite3.connect":
         if not is_palm_file(frame.f_code.co_filename) and address != ":memory:":
             action = "opened a database in a way that the simulator cannot see: call `sqlite3.connect`"
-            RealIO.active.record(frame, action, "sqlite3", is_external=False)
+            watcher.record(frame, action, "sqlite3", is_external=False)
         return
     peer = ":".join(map(str, address[:2])) if isinstance(address, tuple) else str(address)
     if not _IGNORED.search(peer):
-        RealIO.active.record(frame, f"opened a real connection to {peer}, from C: {_ADVICE}", "_socket")
+        watcher.record(frame, f"opened a real connection to {peer}, from C: {_ADVICE}", "_socket")
 
 
 def _peer_of(descriptor: int) -> str:
-    """Return the address at the other end of a socket, or "" if there is none, it is a server of the simulator, or
-    the socket belongs to a real PALM client.
-    """
-    is_blocking = posix.get_blocking(descriptor)
-    probe = _socket.socket(fileno=descriptor)
-    try:
-        peer = probe.getpeername()
-    finally:
-        probe.detach()
-        posix.set_blocking(descriptor, is_blocking)
-    if probe.family in (_socket.AF_INET, _socket.AF_INET6):
-        return "" if str(peer[1]) in DIALED_PORTS.values() else f"{peer[0]}:{peer[1]}"
-    return peer if isinstance(peer, str) and not _IGNORED.search(peer) else ""
+    """Return the address at the other end of a socket, or "" if that is not a real service."""
+    peer = real_sockets.peer_of(descriptor)
+    return "" if _IGNORED.search(peer) else peer
 
 
 def watch_open_sqlite() -> None:
