@@ -35,7 +35,6 @@ def test_one_point_for_each_large_order(sim, server, amounts):
 class ShopUnderFaults(PalmMachine):
     route = "shop.order"
     payload = st.sampled_from([100, 99])
-    palm_strict = True
 
     def palm_setup(self, sim):
         os.environ["DATABASE_URL"] = sim.postgres(setup=migrate)

@@ -74,7 +74,6 @@ class InventoryUnderFaults(PalmMachine):
     server, route = Inventory, "inventory.order"
     payload = ORDERS
     palm_headers = ANN
-    palm_strict = True
 
     def palm_setup(self, sim):
         prepare(sim)

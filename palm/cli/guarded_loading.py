@@ -20,6 +20,7 @@ from palm.cli.loading import run_program
 from palm.cli.run_server_arguments import ServerSpec
 from palm.errors import BadRequest, PalmError
 from palm.process.program import Program
+from palm.search.blind_spots import CAUSES
 from palm.sim.libraries.django import project as django
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.project import django_project
@@ -84,7 +85,7 @@ def _set_up_before_import(setup: Setup, guard: Guard) -> str:
     """Set the environment variables that the server may read at import. Returns a description of any failure."""
     problem = ""
     try:
-        with Simulation() as sim, guard.serving(sim):
+        with Simulation(allow_blind=CAUSES) as sim, guard.serving(sim):
             try:
                 setup(sim)
             finally:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Iterator, Mapping, NamedTuple, Sequence, TypeGuard, cast
 
 from palm.client.client import Client
+from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import ApplicationError, HandlerFailed, PalmError
 from palm.messaging.jobs.job import Job, runner_of
@@ -36,6 +37,14 @@ class Sent:
     """The messages that have ended so far, by the index of their payload. With a reduction, only those that failed."""
     drained: list[bytes] = field(default_factory=list, compare=False)
     """A copy of the results that `drain` has returned."""
+
+    @property
+    def job_id(self) -> JobId | None:
+        """The id that the job's runs have in the timeline, or None if it has not started."""
+        runner = runner_of(self.job)
+        if runner.engine is None or runner.number is None:
+            return None
+        return JobId(runner.engine.node.peer, runner.engine.node.incarnation, runner.number)
 
 
 def send(client: Client, route: RouteText, payloads: Sequence[Any], headers: Mapping[str, str] | None = None) -> Sent:

@@ -3,7 +3,7 @@
 import pytest
 
 import palm
-from palm.testing import PalmMachine, WeakTestWarning
+from palm.testing import PalmMachine
 from palm.testing.machine.palm_machine import MIN_FAILURES
 
 
@@ -47,6 +47,7 @@ def test_login_does_not_hide_that_every_message_is_refused():
 
     machine = Mistaken()
     machine.begin(0)
+    machine.crash(0)
     machine.send([b""] * MIN_FAILURES)
-    with pytest.warns(WeakTestWarning, match="KeyError"):
+    with pytest.raises(AssertionError, match="no message had a result.*KeyError"):
         machine.teardown()

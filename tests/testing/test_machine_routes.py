@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import palm
-from palm.testing import PalmMachine, WeakTestWarning
+from palm.testing import PalmMachine
 from palm.testing.machine.palm_machine import MIN_FAILURES
 
 
@@ -26,7 +26,7 @@ class Other(palm.RegisteredServer):
 
 def crash_after_sending(stages, result, count=1):
     class Machine(PalmMachine):
-        server, route = Tested, stages
+        server, route, may_raise = Tested, stages, {KeyError}
 
         def palm_setup(self, sim):
             sim.serve(Other)
@@ -53,8 +53,8 @@ def test_server_gets_the_name_that_the_set_up_left(stages, result):
         crash_after_sending(stages, b"t")
 
 
-def test_machine_warns_if_no_message_passes_the_last_stage():
-    with pytest.warns(WeakTestWarning, match="other.fail raised KeyError"):
+def test_machine_fails_if_no_message_passes_the_last_stage():
+    with pytest.raises(AssertionError, match="no message had a result.*other.fail raised KeyError"):
         crash_after_sending(["own.add", "other.fail"], None, MIN_FAILURES)
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import run_state_machine_as_test
 
 from palm import RegisteredServer
-from palm.testing import PalmMachine, WeakTestWarning
+from palm.testing import PalmMachine
 from palm.testing.machine import SETTINGS
 from tests.support.tools import require
 
@@ -153,9 +153,9 @@ class Broken(RegisteredServer):
 
 def test_results_of_other_servers_do_not_hide_that_every_message_raised():
     class Machine(ShopMachine):
-        server, route = Broken, "broken.buy"
+        server, route, may_raise = Broken, "broken.buy", {ValueError}
 
-    with pytest.warns(WeakTestWarning, match="broken.buy raised ValueError"):
+    with pytest.raises(AssertionError, match="no message had a result.*broken.buy raised ValueError"):
         run_example(Machine(), *["rope"] * 20)
 
 
@@ -178,15 +178,16 @@ def unrelated(self):
 @pytest.mark.parametrize(
     ("attributes", "level"),
     [
+        ({}, 1),
         ({"durable": True}, 1),
-        ({"durable": True, "palm_setup": lambda self, sim: None}, 1),
-        ({}, 0),
-        ({"durable": unrelated, "setup": unrelated, "prepare": unrelated}, 0),
-        ({"durable": property(unrelated)}, 0),
-        ({"durable": ["rope"]}, 0),
+        ({"durable": False}, 0),
+        ({"durable": False, "palm_setup": lambda self, sim: None}, 0),
+        ({"durable": unrelated, "setup": unrelated, "prepare": unrelated}, 1),
+        ({"durable": property(unrelated)}, 1),
+        ({"durable": []}, 1),
     ],
 )
-def test_store_outlives_all_instances_only_if_durable_is_true(attributes, level):
+def test_store_outlives_all_instances_unless_durable_is_false(attributes, level):
     machine = type("Machine", (StockMachine,), attributes)()
     machine.begin(0)
     machine.send(["rope"])

@@ -62,7 +62,7 @@ class Shop(Mail):
 
 
 class Orders(PalmMachine):
-    server, route, durable = Shop, "shop.order", True
+    server, route = Shop, "shop.order"
 
     def palm_setup(self, sim):
         sim.serve(Mail)

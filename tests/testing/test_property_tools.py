@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import tomllib
-import warnings
 from collections import Counter
 from pathlib import Path
 from typing import Callable
@@ -18,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import run_state_machine_as_test
 
 from palm import RegisteredServer
-from palm.testing import WeakTestWarning, inject_faults, rules, simulate
+from palm.testing import inject_faults, rules, simulate
 from palm.testing.faults import Crash, Cut, Fault, Freeze, RegistryDown
 from palm.testing.machine import SETTINGS, PalmMachine
 from palm.testing.strategies import LONGEST_S, Topology, fault_scripts, payloads, topologies
@@ -166,33 +165,6 @@ def test_machine_sends_valid_payloads_to_a_typed_function() -> None:
 
     run_state_machine_as_test(Machine, settings=settings(SETTINGS, max_examples=5, derandomize=True))
     assert checked["results"] > 0 == checked["failed"]
-
-
-class Divides(RegisteredServer):
-    def invert(self, number: int) -> float:
-        return 1 / number
-
-
-@pytest.mark.parametrize("is_test_case", [True, False])
-@pytest.mark.parametrize("largest", [0, 1])
-def test_machine_warns_only_if_no_example_had_a_result(largest: int, is_test_case: bool) -> None:
-    """The first example sends only zeros, which alone is no reason to warn."""
-
-    class Machine(PalmMachine):
-        server, route = Divides, "divides.invert"
-
-    def run_examples() -> None:
-        for messages in ([0], [largest] * 20):
-            machine = Machine()
-            machine.begin(0)
-            machine.send(messages)
-            machine.teardown()
-
-    Machine.TestCase.runTest = lambda case: run_examples()
-    with warnings.catch_warnings(record=True, action="always", category=WeakTestWarning) as caught:
-        Machine.TestCase().debug() if is_test_case else run_examples()
-    texts = [str(one.message) for one in caught if one.category is WeakTestWarning]
-    assert ["divides.invert raised ZeroDivisionError" in text for text in texts] == [True] * (largest == 0)
 
 
 def test_machine_waits_for_a_freeze_to_end_before_checking() -> None:

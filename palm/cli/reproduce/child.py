@@ -24,6 +24,7 @@ from palm.cli.output import print_text
 from palm.errors import PalmError, Snooze
 from palm.process.parent import end_with_parent
 from palm.runtime.user_code.results.outcomes import Outcomes
+from palm.search.blind_spots import CAUSES
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.sim.user_code.user_files import describe_error
@@ -62,7 +63,7 @@ def _run(project: Project, message: Message, debugs: bool, report: Callable[[Eve
     for refusal in dict.fromkeys(guard.refusals):
         print(f"warning: the import continued after an error that production may not have: {refusal}")
     SetupConnections().close()
-    with Simulation() as sim, guard.serving(sim):
+    with Simulation(allow_blind=CAUSES) as sim, guard.serving(sim):
         sim.file_reads.are_steps = True
         run = SimulatedRun(sim, message, report, print_text)
         run.start_servers(servers, setup)
@@ -73,6 +74,9 @@ def _run(project: Project, message: Message, debugs: bool, report: Callable[[Eve
         failure = run.finish()
         for refused in (*guard.refusals, *refused_in(sim.cluster.world.kernel)):
             report(Event("refused", str(refused)))
+        for effect in sim.real_io.found.values():
+            if effect.is_external:
+                print(f"warning: a server reached outside the simulation: {effect.text}")
         report(Event("ended", failure=failure))
 
 

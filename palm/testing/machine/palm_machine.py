@@ -5,13 +5,12 @@ from __future__ import annotations
 import inspect
 import sys
 import warnings
-from collections import Counter
 from contextlib import ExitStack, chdir, contextmanager
-from functools import cache, cached_property
+from functools import cache, cached_property, wraps
 from pathlib import Path
 from typing import Any, Awaitable, Callable, ClassVar, Collection, Iterator
 
-from hypothesis import Phase, settings
+from hypothesis import Phase, currently_in_test_context, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -19,7 +18,7 @@ from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.core.route import RouteText, branches_after, parse_route, stage_after
 from palm.errors import ApplicationError
 from palm.runtime.user_code.declarations.signatures import default_name
-from palm.search.blind_spots import checked_causes
+from palm.search.blind_spots import CAUSES, REAL_SERVICE, blind_spots_of, checked_causes, refuse_blind_pass
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
@@ -27,9 +26,11 @@ from palm.testing import notes, rules
 from palm.testing.isolation.environment import restored_environment
 from palm.testing.isolation.module_state import ModuleState
 from palm.testing.machine import expected_results
+from palm.testing.machine.allowed_errors import AllowedErrors
+from palm.testing.machine.hypothesis_internals import is_abandoned
 from palm.testing.machine.seeds import unmutated_seeds
 from palm.testing.machine.step_faults import StepFault, StepInjector, step_faults
-from palm.testing.machine.tally import Tally, count_interrupted, first_fault_ns, plural, real_service_caveats
+from palm.testing.machine.tally import Tally, count_interrupted, plural
 from palm.testing.project.empty_directory import empty_directory_hint
 from palm.testing.simulate import Simulation
 from palm.testing.weak_tests import WeakTestWarning
@@ -55,9 +56,7 @@ SETTINGS = settings(
 """
 
 MIN_FAILURES = 20
-"""How many messages must fail before a machine warns that none has succeeded, if nothing tells it that its last example
-has ended. A few may fail only because Hypothesis begins with empty payloads.
-"""
+"""How many messages must fail before a machine that runs without Hypothesis reports that none has succeeded."""
 
 PACKAGE = "palm.testing.machine"
 _PREFIXED_OPTIONS = {
@@ -81,9 +80,8 @@ class PalmMachine(RuleBasedStateMachine):
 
     To give the server a database, fake services or other servers, override `palm_setup`.
 
-    Each result and each `ApplicationError` is compared with `expected`. Set `palm_strict` in a new test, because a
-    message that raises or has no result is otherwise only counted in pytest's summary. If no message of any example
-    succeeds, the test gives a `WeakTestWarning` with the exception.
+    Each result and each `ApplicationError` is compared with `expected`. The test also fails if a message raises any
+    other exception before the first fault, or if no message of any example has a result.
 
     Attributes:
         server: The server class.
@@ -93,25 +91,24 @@ class PalmMachine(RuleBasedStateMachine):
         service_s: The simulated seconds that each message takes. Defaults to 0.05.
         step_s: The simulated seconds that pass after each rule. Defaults to 0.5.
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
-        palm_strict: If True, faults also land inside functions, and each instance has its own globals. A message for
-            which `expected` names a result must then have it, unless the message fails after a fault.
+        palm_strict: If False, faults land only between the rules, and a message that raises or has no result is only
+            counted. The instances then share their globals, unless you use `palm_setup` or `palm_packages`.
         may_raise: The classes of the exceptions that a function may raise without a fault, such as a deadlock. Any
             other fails the test, unless it is an `ApplicationError` or comes after a fault.
-        palm_allow_blind: The causes of an inconclusive test that you accept, among `"real-service"`, `"unseen-writes"`
-            and `"undecided"`. By default, each of them fails the test.
+        palm_allow_blind: The causes of an inconclusive test that you accept, such as `["real-service"]`. See
+            docs/simulated-services.md#drivers-in-c.
         palm_packages: The import names of installed packages. Each instance gets its own globals of these packages and
             of your modules. By default, all instances share the globals of libraries.
         palm_headers: The headers of the jobs, as a dict. To log in, define a method that returns the dict instead. It
             runs once in each example, after the servers have started, and its result replaces it.
-        durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store
-            loses its data when all its instances have crashed. Any value other than `True` is ignored.
+        durable: If False, a key-value store loses its data when all its instances have crashed. By default, the servers
+            keep it on disk, as with `palm run --db`. Any value other than `False` is ignored.
         client: The `Client` that sends the jobs. It exists after `palm_setup`, so your rules and `judge` can use
             `self.client` to call servers, read their stores and wait for tasks, which the machine does not do itself.
 
     Example:
         class WordsUnderFaults(PalmMachine):
             server, route = WordServer, "words.count"
-            palm_strict = True
 
             def expected(self, payload):
                 return b"%d" % len(payload.split())
@@ -126,32 +123,41 @@ class PalmMachine(RuleBasedStateMachine):
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
-    palm_strict: ClassVar[bool] = False
+    palm_strict: ClassVar[bool] = True
     may_raise: ClassVar[Collection[type[BaseException] | str]] = ()
     palm_allow_blind: ClassVar[Collection[str]] = ()
     palm_packages: ClassVar[Collection[str]] = ()
     palm_headers: Any = None  # a subclass may define a dict or a method
     # `durable` is not declared, because a subclass or a mixin may use that name for a rule or for its own state.
-    __outcomes: ClassVar[Counter[str]] = Counter()
-    """How often each exception was raised in all the examples so far. The empty string counts the results."""
     __is_test_case = False
     _palm_tally: ClassVar[Tally] = Tally()
 
     def __init_subclass__(cls, **rest: Any) -> None:
         super().__init_subclass__(**rest)
         cls.TestCase.settings = getattr(sys.modules[PACKAGE], "SETTINGS", SETTINGS)  # a conftest may have replaced it
-        cls.__outcomes, cls.__is_test_case, cls._palm_tally = Counter(), False, Tally()
-        cls.TestCase.setUp = lambda self: cls.__on_test_case(self)  # type: ignore[method-assign]  # it is generated
+        cls.__is_test_case, cls._palm_tally = False, Tally()
+        run_examples = cls.TestCase.runTest
 
-    @classmethod
-    def __on_test_case(cls, case: Any) -> None:
-        cls.__is_test_case = True
-        case.addCleanup(cls._palm_warn_if_weak)
+        @wraps(run_examples)
+        def run_test(case: Any) -> None:
+            __tracebackhide__ = True
+            cls.__is_test_case, cls._palm_tally = True, Tally()
+            try:
+                run_examples(case)
+            finally:
+                cls.__is_test_case = False
+            cls._palm_warn_if_weak()
+
+        cls.TestCase.runTest = run_test  # type: ignore[method-assign, assignment]  # it is generated
 
     @classmethod
     def _palm_warn_if_weak(cls) -> None:
-        for text, _ in [] if cls.__outcomes[""] else cls.__outcomes.most_common(1):
-            warnings.warn(f"no message had a result, so none was checked: {text}", WeakTestWarning, stacklevel=2)
+        """Fail, or warn without `palm_strict`, if faults and `may_raise` have excused every message."""
+        __tracebackhide__ = True
+        for error, _ in [] if cls._palm_tally.results else cls._palm_tally.errors.most_common(1):
+            text = f"no message had a result, so none was checked: {error}"
+            assert not cls.palm_strict, f"{text}\nIf that is the right answer, return it from `expected`."
+            warnings.warn(text, WeakTestWarning, stacklevel=2)
 
     def palm_setup(self, sim: Simulation) -> Awaitable[None] | None:
         """Create the server's databases and services. Override this method, which may be `async`.
@@ -206,14 +212,14 @@ class PalmMachine(RuleBasedStateMachine):
         """
         for job, received in zip(sent, results, strict=True):
             predictions = [self.__predict(payload) for payload in job.payloads]
-            self.__outcomes[""] += expected_results.check_answers(job, predictions)
+            self._palm_tally.results += expected_results.check_answers(job, predictions)
             expected_results.check_totals(job, predictions, received)
             if not any(job is own for own in self.sent):  # an override may have changed its payloads
                 continue
             if is_built_in(self.judge) or expected_results.is_unedited(job, received):
                 expected_results.check_each_result(job, predictions)
             if self.palm_strict:
-                expected_results.check_nothing_is_missing(job, predictions, self.__first_fault_ns)
+                expected_results.check_nothing_is_missing(job, predictions)
 
     def __predict(self, payload: Any) -> bytes | ApplicationError | None:
         try:
@@ -230,7 +236,7 @@ class PalmMachine(RuleBasedStateMachine):
         self.cuts: list[Rule] = []
         self._thawed_at = 0.0
         """The time at which the last freeze ends."""
-        self.__first_fault_ns = 0.0
+        self.__outer_error = sys.exception()
         self.__is_set_up = False
         self.__login_calls = 0
         """How many functions ran for `palm_headers`. Their results do not show that the jobs get any."""
@@ -242,8 +248,8 @@ class PalmMachine(RuleBasedStateMachine):
     @initialize(seed=st.runner().flatmap(lambda _: unmutated_seeds()))
     def begin(self, seed: int) -> None:
         """Internal: the initial Hypothesis rule, which starts the simulated cluster."""
-        is_durable = inspect.getattr_static(self, "durable", False) is True
-        sim = Simulation(seed=seed, durable=is_durable)
+        is_durable = inspect.getattr_static(self, "durable", True) is not False
+        sim = Simulation(seed=seed, durable=is_durable, allow_blind=CAUSES)  # `_palm_finish` judges those
         sim.file_reads.are_steps = True
         has_setup = type(self).palm_setup is not PalmMachine.palm_setup
         if has_setup or self.palm_strict or self.palm_packages:
@@ -252,6 +258,8 @@ class PalmMachine(RuleBasedStateMachine):
             self.__start_server(sim)
             sim.__enter__()
         self.sim = self.__simulation = sim
+        if self.palm_send_with_fault is not None:  # any payload may be the one that reaches C code
+            sim.real_io.follow_calls()
         self.client = self.sim.client()
         self.client.connect()
         self.names = [f"{self.__server_name}[{index}]" for index in range(self.instances)]
@@ -390,15 +398,24 @@ class PalmMachine(RuleBasedStateMachine):
         if self.sim is None:
             return
         sim = self.sim
-        with ExitStack() as stack:
-            stack.callback(setattr, self, "sim", None)
-            stack.push(self.__isolation)
-            stack.push(sim)  # after an error, the simulation skips its clean-shutdown checks
-            self._palm_finish(sim)
-        if not self.__is_test_case and self._palm_has_seen_enough():  # as in `run_state_machine_as_test`
+        try:
+            with ExitStack() as stack:
+                stack.callback(setattr, self, "sim", None)
+                stack.push(self.__isolation)
+                stack.push(sim)  # after an error, the simulation skips its clean-shutdown checks
+                self._palm_finish(sim)
+        finally:
+            self._palm_tally.has_failed |= self.__is_raising() and not is_abandoned()
+        # `run_state_machine_as_test` does not tell when its last example has ended.
+        if not self.__is_test_case and not self.__is_raising() and self._palm_has_seen_enough():
             self._palm_warn_if_weak()
 
+    def __is_raising(self) -> bool:
+        """Hypothesis also calls `teardown` after a rule has raised."""
+        return sys.exception() is not self.__outer_error
+
     def _palm_finish(self, sim: Simulation) -> None:
+        __tracebackhide__ = True
         self._palm_undo_faults(sim)
         results = rules.drain(sim, self.sent)
         if self.palm_strict:
@@ -409,10 +426,20 @@ class PalmMachine(RuleBasedStateMachine):
             rules.advance(sim, FORGET_CRASHED_CALLER_S)
         rules.ledger_is_exact(self.sent)
         rules.nothing_is_open(sim, self.sent)
-        self.__first_fault_ns = first_fault_ns(sim.timeline)
+        allowed = AllowedErrors(type(self))
+        for job in self.sent if self.palm_strict else ():
+            expected_results.check_errors(job, sim.timeline, allowed)
         self.judge(self.sent, results)
+        if not self.__is_raising():
+            self.__refuse_blind_pass(sim)
         self.__count_outcomes(sim)
         self.__update_summary(sim)
+
+    def __refuse_blind_pass(self, sim: Simulation) -> None:
+        __tracebackhide__ = True
+        is_search = self.palm_strict and self._palm_step_fault_kinds()
+        spots = [spot for spot in blind_spots_of(sim.real_io.found.values()) if is_search or spot.cause == REAL_SERVICE]
+        refuse_blind_pass(spots, self.palm_allow_blind, "palm_allow_blind = {}")
 
     def _palm_undo_faults(self, sim: Simulation) -> None:
         rules.heal(sim, self.cuts)
@@ -426,12 +453,14 @@ class PalmMachine(RuleBasedStateMachine):
         return max(0.0, self._thawed_at - sim.now, injected_until_s - sim.now)
 
     def _palm_has_seen_enough(self) -> bool:
-        return self.__outcomes.total() >= MIN_FAILURES
+        tally = self._palm_tally
+        if currently_in_test_context():
+            return tally.examples >= settings().max_examples and not tally.has_failed
+        return tally.errors.total() >= MIN_FAILURES
 
     def __update_summary(self, sim: Simulation) -> None:
         tally = self._palm_tally
         tally.examples += 1
-        tally.caveats = real_service_caveats(sim.real_io) | tally.caveats
         tally.interrupted += count_interrupted(sim.timeline)
         for job in self.sent:
             tally.messages += len(job.payloads)
@@ -442,9 +471,7 @@ class PalmMachine(RuleBasedStateMachine):
             f"of which {tally.failed:,} failed and {tally.empty:,} had no result; faults interrupted "
             f"{plural(tally.interrupted, 'function')}"
         )
-        if not self.palm_strict:
-            text += "; set `palm_strict = True` to check such messages, and to inject faults inside functions"
-        notes.update_note(type(self), "; ".join([text, *tally.caveats.values()]))
+        notes.update_note(type(self), text)
 
     def __count_outcomes(self, sim: Simulation) -> None:
         route = parse_route(self.route)
@@ -455,13 +482,17 @@ class PalmMachine(RuleBasedStateMachine):
             for index, stage in enumerate(route)
             if stage_after(route, index) == len(route) and not branches_after(route, index)
         }
+        errors: list[str] = []
         for execution in sim.timeline.executions[self.__login_calls :]:
             if execution.function.partition(".")[0] not in servers:
                 continue
             if execution.outcome == "returned" and execution.function not in earlier_stages:
-                self.__outcomes[""] += 1
+                self._palm_tally.results += 1
             elif execution.outcome == "raised":
-                self.__outcomes[f"{execution.function} raised {execution.result}"] += 1
+                errors.append(f"{execution.function} raised {execution.result}")
+        # A message can also fail before its function runs, as with a payload of the wrong type.
+        failures = (str(ending.error) for job in self.sent for ending in job.endings.values() if ending.error)
+        self._palm_tally.errors.update(errors or failures)
 
     def _step(self) -> None:
         rules.advance(self._sim, self.step_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from math import inf
 
@@ -18,7 +19,9 @@ class Tally:
         failed: Those that ended with an error other than an `ApplicationError`.
         empty: The messages that succeeded without a result.
         interrupted: The runs of a function during which a fault hit its instance.
-        caveats: The findings that make a pass mean less, by topic.
+        results: The results of the route's last stages, and the application errors that were expected.
+        errors: How often each other exception was raised.
+        has_failed: Whether another example has failed.
     """
 
     examples: int = 0
@@ -26,7 +29,9 @@ class Tally:
     failed: int = 0
     empty: int = 0
     interrupted: int = 0
-    caveats: dict[str, str] = field(default_factory=dict)
+    results: int = 0
+    errors: Counter[str] = field(default_factory=Counter)
+    has_failed: bool = False
 
 
 def real_service_caveats(real_io: RealIO) -> dict[str, str]:

@@ -47,7 +47,7 @@ def assert_is_noticed(function, message):
     server, test = calling(function)
     with pytest.raises(HarnessError, match=message):
         explore(test)()
-    with pytest.warns(RuntimeWarning, match=message), simulate(server, name="calls") as sim:
+    with pytest.raises(HarnessError, match=f"inconclusive: .*{message}"), simulate(server, name="calls") as sim:
         sim.real_io.follow_calls()
         sim.client().call("calls.run", "a")
 

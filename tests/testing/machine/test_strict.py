@@ -1,4 +1,4 @@
-"""What `PalmMachine` checks always, and what it checks with `palm_strict`."""
+"""What `PalmMachine` checks always, and what `palm_strict = False` leaves out."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_judge_may_pass_on_other_payloads():
     def judge(self, sent, results):
         TimesTen.judge(self, [replace(job, payloads=sorted(job.payloads)) for job in sent], results)
 
-    run(machine_for("right", judge=judge, palm_strict=True), [2, 1])
+    run(machine_for("right", judge=judge), [2, 1])
 
 
 def test_edit_that_only_permutes_the_results_is_an_edit():
@@ -93,7 +93,7 @@ def test_strict_machine_fails_for_an_exception_before_a_reduction():
     def palm_setup(self, sim):
         sim.serve(servers.Total)
 
-    attributes = {"route": ["numbers.fragile", "total.add"], "palm_setup": palm_setup, "palm_strict": True}
+    attributes = {"route": ["numbers.fragile", "total.add"], "palm_setup": palm_setup}
     with pytest.raises(AssertionError, match="0 failed before any fault"):
         run(machine_for("", **attributes), [0, 1])
 
@@ -125,16 +125,19 @@ def test_result_of_a_reduction_need_only_be_among_the_expected_ones(is_strict):
     ],
 )
 def test_missing_result_fails_a_strict_machine_and_is_otherwise_counted(function, failure, counts):
-    run(machine_for(function), [0, 1])
+    run(machine_for(function, palm_strict=False), [0, 1])
     summary = notes.take_notes()[-1]
-    assert f"2 messages in 1 example, of which {counts}; faults interrupted 0 functions; set `palm_strict" in summary
+    assert f"2 messages in 1 example, of which {counts}; faults interrupted 0 functions" in summary
     with pytest.raises(AssertionError, match=failure):
-        run(machine_for(function, palm_strict=True), [0, 1], lambda state: state.crash(0))
-    run(machine_for(function, palm_strict=True, expected=lambda _, n: b"10" if n else None), [0, 1])
+        run(machine_for(function), [0, 1], lambda state: state.crash(0))
+
+
+def test_message_without_a_prediction_needs_no_result():
+    run(machine_for("forgetful", expected=lambda _, n: b"10" if n else None), [0, 1])
 
 
 def test_failure_after_a_fault_is_allowed():
-    run(machine_for("fragile", palm_strict=True), lambda state: state.crash(0), [0, 1])
+    run(machine_for("fragile"), lambda state: state.crash(0), [0, 1])
 
 
 def test_strict_instances_have_their_own_globals_but_keep_the_directory(tmp_path, monkeypatch):
@@ -144,24 +147,24 @@ def test_strict_instances_have_their_own_globals_but_keep_the_directory(tmp_path
 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "here.txt").touch()
-    run(machine_for("number", judge=judge), [0] * 8)
+    run(machine_for("number", judge=judge, palm_strict=False), [0] * 8)
     with pytest.raises(AssertionError, match="duplicate"):
-        run(machine_for("number", judge=judge, palm_strict=True), [0] * 8)
+        run(machine_for("number", judge=judge), [0] * 8)
 
 
 @pytest.mark.parametrize(
     ("attributes", "kinds"),
     [
-        ({}, set()),
-        ({"palm_strict": True}, {"killed", "paused", "delayed"}),
-        ({"palm_strict": True, "crash": None}, {"paused", "delayed"}),
-        ({"palm_strict": True, "freeze": None}, {"killed"}),
+        ({"palm_strict": False}, set()),
+        ({}, {"killed", "paused", "delayed"}),
+        ({"crash": None}, {"paused", "delayed"}),
+        ({"freeze": None}, {"killed"}),
     ],
 )
 def test_faults_land_inside_functions_of_a_strict_machine_that_has_their_rule(attributes, kinds):
     """The server is correct, so each machine also passes."""
     timelines = []
-    machine = machine_for("right", durable=True, palm_setup=lambda _, sim: timelines.append(sim.timeline), **attributes)
+    machine = machine_for("right", palm_setup=lambda _, sim: timelines.append(sim.timeline), **attributes)
     few = settings(machine.TestCase.settings, max_examples=25, derandomize=True, phases=[Phase.generate])
     run_state_machine_as_test(machine, settings=few)
     inside = [step for timeline in timelines for step in timeline.steps if step.is_fault and step.execution]
