@@ -3,30 +3,38 @@
 Three days of heartbeats would cost minutes of CPU time. So once nothing has happened for a while, the simulation jumps
 to shortly before the next thing that can happen: a timer of the user's code or of a fault, a task that falls due, or
 the end of the test's wait. Every clock that users can read makes the jump. The clocks of PALM's protocol and the
-registry's leases leave it out, so that no process takes its peers for dead.
+registry's leases leave it out, so that no process takes its peers for dead. Failure detection therefore does not
+advance during a skip, and must be complete before it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
+from itertools import takewhile
 from math import inf
 from typing import NamedTuple
 
 from palm.errors import JournalError
 from palm.sim.cluster import Cluster
+from palm.sim.history import EntryKind
 from palm.sim.host import HostTimer
 from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.timeline.model import Timeline
 from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.tasks.roster import HEARTBEAT_INTERVAL_S
 from palm.tasks.states import IS_FINISHED
 
 QUIET_NS = 30 * NANOSECONDS
-"""How long nothing must have happened before a skip. Failure detection and recovery end well within this time."""
+"""How long nothing must have happened before a skip."""
 MARGIN_NS = 10 * NANOSECONDS
 """How long before the next event a skip ends, so that dispatchers and stores have caught up by then."""
 MIN_SKIP_NS = 300 * NANOSECONDS
 """Shorter waits are simulated in full, which is cheap."""
+TAKEOVER_NS = 5 * NANOSECONDS
+"""How long the cluster needs to recover once a lost instance's lease has expired."""
+
+_DISTURBANCES = {EntryKind.CRASHED, EntryKind.STOPPED, EntryKind.RESUMED, EntryKind.DEPOSED}
 
 _NEXT_TIMES = (
     f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}",
@@ -51,19 +59,31 @@ class Pace(NamedTuple):
     task_margin_ns: int = MARGIN_NS
 
 
+BRISK = Pace(
+    quiet_ns=NANOSECONDS // 2,
+    min_skip_ns=NANOSECONDS,
+    margin_ns=NANOSECONDS // 2,
+    task_margin_ns=round((HEARTBEAT_INTERVAL_S + 0.5) * NANOSECONDS),  # a dispatcher notices a skip at its heartbeat
+)
+"""The pace for waits after which only the user's data is judged. Other tests may wait for the protocol's slow timers,
+such as those that close idle connections, publish metrics, or forget killed clients.
+"""
+
+
 class IdleTime:
-    """Runs one simulation, and skips its idle time.
+    """Runs one simulation, and skips its idle time. The default pace is `BRISK` if a model judges the `timeline`.
 
     Attributes:
         skipped_ns: The total time that has been skipped.
         quiet_ns: How long nothing must have happened before a skip.
-        routine: The periodic callbacks, other than those of PALM's protocol, that do not prevent a skip.
+        routine: The periodic callbacks, other than those of PALM's protocol, that do not prevent a skip. A
+            `partial` counts as its function.
     """
 
-    def __init__(self, cluster: Cluster, timeline: Timeline) -> None:
+    def __init__(self, cluster: Cluster, timeline: Timeline | None = None) -> None:
         self.skipped_ns = 0
         self.quiet_ns = QUIET_NS
-        self.routine: list[Callable[[], None]] = [cluster.world.registry.on_tick]
+        self.routine: list[Callable[..., None]] = [cluster.world.registry.on_tick]
         self._cluster = cluster
         self._kernel = cluster.world.kernel
         self._timeline = timeline
@@ -78,7 +98,7 @@ class IdleTime:
         before_skip: Callable[[], object] = bool,
     ) -> bool:
         """Run the simulation until the given time, or until `is_done` returns True. Returns whether it did."""
-        kernel, pace = self._kernel, pace or Pace(self.quiet_ns)
+        kernel, pace = self._kernel, pace or self._default_pace()
         while True:
             end_ns = min(until_ns, kernel.now + pace.quiet_ns)
             if is_done is None:
@@ -94,20 +114,35 @@ class IdleTime:
         """Jump ahead if the cluster has been idle, but not beyond `until_ns`, nor once `is_done` returns True. Call
         this method regularly.
         """
-        kernel, pace = self._kernel, pace or Pace(self.quiet_ns)
-        if not self._has_been_quiet(pace) or until_ns - kernel.now < pace.min_skip_ns:
+        kernel, pace = self._kernel, pace or self._default_pace()
+        if not self._has_been_quiet(pace) or until_ns - kernel.now < pace.min_skip_ns or self._is_recovering():
             return
         # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
-        kernel.run_until(lambda: is_done() or self.next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS)
-        before_task_ns = self._next_task_ns() - pace.task_margin_ns
-        before_timer_ns = min(until_ns, self.next_timer_ns()) - pace.margin_ns
-        duration = min(before_task_ns, before_timer_ns) - kernel.now
+        end_ns = kernel.now + NANOSECONDS
+        while (timer_ns := self.next_timer_ns()) <= end_ns:
+            if kernel.run_until(is_done, timer_ns):
+                return
+        duration = min(until_ns, timer_ns) - pace.margin_ns - kernel.now
         if duration >= pace.min_skip_ns and self._has_been_quiet(pace) and not is_done() and not self._has_work():
-            self._jump(duration)
+            duration = min(duration, self._next_task_ns() - pace.task_margin_ns - kernel.now)
+            if duration >= pace.min_skip_ns:
+                self._jump(duration)
         self._quiet_since_ns = kernel.now
 
+    def _default_pace(self) -> Pace:
+        return BRISK if self._timeline is not None and self._timeline.has_model else Pace(self.quiet_ns)
+
+    def _is_recovering(self) -> bool:
+        """Return whether a process or the network has had a fault so recently that its effects may yet spread."""
+        cluster = self._cluster
+        since_ns = self._kernel.now - cluster.ttl_s * NANOSECONDS - TAKEOVER_NS
+        if (changed_ns := cluster.world.fabric.changed_at) is not None and changed_ns > since_ns:
+            return True
+        recent = takewhile(lambda entry: entry.at > since_ns, reversed(cluster.recorder.entries))
+        return any(entry.kind in _DISTURBANCES for entry in recent)
+
     def _has_been_quiet(self, pace: Pace) -> bool:
-        activity = len(self._timeline.steps), len(self._cluster.recorder.entries)
+        activity = 0 if self._timeline is None else len(self._timeline.steps), len(self._cluster.recorder.entries)
         if activity != self._activity:
             self._activity, self._quiet_since_ns = activity, self._kernel.now
         return self._kernel.now - self._quiet_since_ns >= pace.quiet_ns
@@ -121,7 +156,7 @@ class IdleTime:
         owner = getattr(call, "__self__", None)
         if isinstance(owner, HostTimer):
             return owner.is_routine or owner._host is ignored
-        return call in self.routine
+        return getattr(call, "func", call) in self.routine
 
     def _next_task_ns(self) -> int:
         try:
@@ -137,7 +172,7 @@ class IdleTime:
         jobs = (job for engine in cluster.engines.values() for job in engine.node.jobs.values())
         servers = [instance.serving for instance in cluster.all_instances if instance.serving and instance.is_up]
         return (
-            bool(self._timeline.running)
+            self._is_in_user_code()
             or cluster.world.registry.members.leader is None
             or any(job.open_messages for job in jobs)
             or any(server.node.in_flight for server in servers)
@@ -147,6 +182,12 @@ class IdleTime:
                 for queue in server.scheduler._run_queues.values()
             )
         )
+
+    def _is_in_user_code(self) -> bool:
+        if self._timeline is not None:
+            return bool(self._timeline.running)
+        cluster = self._cluster  # the hooks for starting and stopping are not messages
+        return any(each.is_up and (each.is_draining or not cluster.is_serving(each)) for each in cluster.all_instances)
 
     def _jump(self, duration: int) -> None:
         world = self._cluster.world

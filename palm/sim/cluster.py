@@ -237,7 +237,7 @@ class Cluster:
         """Callbacks that run before a client makes its first connection. The callbacks also run for clients that are
         created inside a server.
         """
-        self._ttl_s = ttl_s
+        self.ttl_s = ttl_s
         self._renew = renew
         self._specs: dict[str, ServerSpec] = {}
         self._by_peer: dict[Peer, SimInstance] = {}
@@ -360,7 +360,7 @@ class Cluster:
             served,
             InstanceSettings(
                 cluster=self.namespace,
-                lease_ttl_s=self._ttl_s,
+                lease_ttl_s=self.ttl_s,
                 renew=self._renew,
                 traits=traits_of(server),
                 allow_files=spec.allow_files,
@@ -590,7 +590,7 @@ class Cluster:
             host,
             cluster=self.namespace,
             name="client",
-            ttl_s=self._ttl_s,
+            ttl_s=self.ttl_s,
             renew=self._renew,
             instrument=instrument,
             can_be_secure=self.can_be_secure,

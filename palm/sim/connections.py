@@ -85,6 +85,8 @@ class Fabric:
         load balancer uses it to choose between equally loaded instances.
         """
         self._peers = 0
+        self.changed_at: int | None = None
+        """The time of the latest call of `changed`."""
         network.on_change(self, self.changed)
 
     @property
@@ -102,6 +104,7 @@ class Fabric:
         """Re-evaluate every connection after a network fault has started or ended, or a process has frozen or
         resumed.
         """
+        self.changed_at = self.network.kernel.now
         for connection in list(self._connections):
             connection.reevaluate()
 

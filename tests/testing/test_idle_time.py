@@ -14,7 +14,7 @@ import palm
 from palm import RegisteredServer
 from palm.errors import WaitTimeout
 from palm.search import idle_time
-from palm.search.idle_time import Pace
+from palm.search.idle_time import BRISK, Pace
 from palm.testing import Simulation
 
 DAY = 86_400
@@ -109,3 +109,40 @@ def test_a_run_with_skips_equals_a_full_simulation(seed, monkeypatch):
     assert [entry[:2] for entry in log] == [entry[:2] for entry in full_log]
     for entry, expected in zip(log, full_log, strict=True):
         assert entry[2:] == pytest.approx(expected[2:], abs=0.5, rel=0)
+
+
+def recovery(seed, fault, options, pace):
+    """Inject a fault into an idle cluster, and return when it reacted, and how long a later call took."""
+    with Simulation(seed=seed, registry={"lease": {"ttl": 5 + 10 * (seed % 2)}}) as sim:
+        client = serve(sim, log := [])
+        client.store("mail").put("key", b"set")
+        client.enqueue("mail.remind", "task", delay=50)
+        if fault:
+            sim.inject(fault, at=10, **options)
+        sim.idle_time.run(60 * 10**9, pace=pace)
+        client.call("mail.remind", "end")
+        reactions = [
+            (entry.kind.value, entry.at / 1e9)
+            for entry in sim.cluster.recorder.entries
+            if entry.kind.value in ("elected", "deposed", "lease-expired", "registered")
+        ]
+        return [*reactions, *(((name, value), at) for name, value, _, at in log)], sim.idle_time.skipped_ns
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(
+    ("fault", "options"),
+    [
+        ("", {}),
+        ("crash", {"who": "mail[0]"}),
+        ("crash", {"who": "mail[1]"}),
+        ("freeze", {"who": "mail[0]", "seconds": 8}),
+        ("freeze", {"who": "mail[1]", "seconds": 20}),
+    ],
+)
+def test_brisk_skips_leave_time_for_failure_detection(seed, fault, options):
+    events, skipped_ns = recovery(seed, fault, options, BRISK)
+    full_events, _ = recovery(seed, fault, options, Pace(10**18))
+    assert skipped_ns > (5 if fault else 50) * 10**9
+    assert [name for name, _ in events] == [name for name, _ in full_events]
+    assert [at for _, at in events] == pytest.approx([at for _, at in full_events], abs=2)

@@ -8,26 +8,17 @@ from contextlib import contextmanager
 from pathlib import PurePath
 
 from palm.errors import BadRequest
-from palm.search.idle_time import Pace
+from palm.search.idle_time import BRISK
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.origin import SourceLine, current_stack
 from palm.sim.user_code.user_files import is_user_file, short_name
-from palm.tasks.roster import HEARTBEAT_INTERVAL_S
 from palm.testing.simulate import Simulation
 
 MAX_WAKE_UPS = 1_000
 """How often one line of one process, or one task, may wake in a wait. That already takes seconds in each example."""
 MAX_BUSY_S = 2 * 3600
 """How much of a wait may have to be simulated in full, with all the heartbeats."""
-
-BRISK = Pace(
-    quiet_ns=NANOSECONDS // 2,
-    min_skip_ns=NANOSECONDS,
-    margin_ns=NANOSECONDS // 2,
-    task_margin_ns=round((HEARTBEAT_INTERVAL_S + 0.5) * NANOSECONDS),  # a dispatcher notices a skip at its heartbeat
-)
-"""The usual pace leaves time to recover from a fault. A wait does that first, and may then stop at many wake-ups."""
 
 
 class NotIdle(BadRequest):
