@@ -25,9 +25,15 @@ class DatabaseJournal(PooledJournal):
     it has changed something and is not a heartbeat. Polling would otherwise bury the user's own statements.
     """
 
-    def __init__(self, url: str, simulated: SimJournal, listen: Callable[[str], None] = lambda channel: None) -> None:
+    def __init__(
+        self,
+        url: str,
+        simulated: SimJournal,
+        listen: Callable[[str], None] = lambda channel: None,
+        migrates: bool = True,
+    ) -> None:
         """`listen` makes the database's notifications on a channel reach `simulated`."""
-        super().__init__(database_at(url))
+        super().__init__(database_at(url), migrates=migrates)
         self._fork_guard = nullcontext  # a killed process would never leave it
         self._simulated = simulated
         self._listen = listen

@@ -35,17 +35,20 @@ class Journals:
         self._backend = Backend(database, self)
         self._channels: dict[bytes, str] = {}
         self._is_migrated = False
+        self._current_url = ""
+        """The URL whose tables are known to be up to date. Checking them costs more than connecting does."""
 
     def open(self, url: str) -> PooledJournal | None:
         """Return a new handle on the journal, or None if the URL refers to another database."""
         if not re.search(rf"\b{self._database.server.port}\b", url):
             return None
         with outside_user_code():
-            journal = DatabaseJournal(url, self.simulated, self.listen)
+            journal = DatabaseJournal(url, self.simulated, self.listen, migrates=url != self._current_url)
             if not self._is_migrated:  # as a deployment does, so that the migrations are not steps of every run
                 self._is_migrated = True
                 self._backend.submit(Batch([startup_message(NAME, NAME)], ""))
                 self._migrate(journal)
+                self._current_url = url
         return journal
 
     def _migrate(self, journal: PooledJournal) -> None:
