@@ -95,7 +95,7 @@ class IdleTime:
         until_ns: int,
         is_done: Callable[[], bool] | None = None,
         pace: Pace | None = None,
-        before_skip: Callable[[], object] = bool,
+        prevents_skip: Callable[[], object] = bool,
     ) -> bool:
         """Run the simulation until the given time, or until `is_done` returns True. Returns whether it did."""
         kernel, pace = self._kernel, pace or self._default_pace()
@@ -107,25 +107,34 @@ class IdleTime:
                 return True
             if end_ns == until_ns:
                 return False
-            before_skip()
-            self.skip(until_ns, is_done or bool, pace)
+            self.skip(until_ns, is_done or bool, pace, prevents_skip)
 
-    def skip(self, until_ns: int, is_done: Callable[[], bool] = bool, pace: Pace | None = None) -> None:
+    def skip(
+        self,
+        until_ns: int,
+        is_done: Callable[[], bool] = bool,
+        pace: Pace | None = None,
+        prevents_skip: Callable[[], object] = bool,
+    ) -> None:
         """Jump ahead if the cluster has been idle, but not beyond `until_ns`, nor once `is_done` returns True. Call
         this method regularly.
         """
         kernel, pace = self._kernel, pace or self._default_pace()
-        if not self._has_been_quiet(pace) or until_ns - kernel.now < pace.min_skip_ns or self._is_recovering():
+
+        def is_calm() -> bool:
+            return not prevents_skip() and self._has_been_quiet(pace) and not self._is_recovering()
+
+        if not is_calm() or until_ns - kernel.now < pace.min_skip_ns:
             return
         # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
         end_ns = kernel.now + NANOSECONDS
         while (timer_ns := self.next_timer_ns()) <= end_ns:
             if kernel.run_until(is_done, timer_ns):
                 return
-        duration = min(until_ns, timer_ns) - pace.margin_ns - kernel.now
-        if duration >= pace.min_skip_ns and self._has_been_quiet(pace) and not is_done() and not self._has_work():
-            duration = min(duration, self._next_task_ns() - pace.task_margin_ns - kernel.now)
-            if duration >= pace.min_skip_ns:
+        if min(until_ns, timer_ns) - pace.margin_ns - kernel.now >= pace.min_skip_ns and not self._has_work():
+            before_task_ns = self._next_task_ns() - pace.task_margin_ns  # it is costly, and may let time pass
+            duration = min(before_task_ns, min(until_ns, self.next_timer_ns()) - pace.margin_ns) - kernel.now
+            if duration >= pace.min_skip_ns and is_calm() and not is_done():
                 self._jump(duration)
         self._quiet_since_ns = kernel.now
 
