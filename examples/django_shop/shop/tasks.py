@@ -1,15 +1,18 @@
-"""The tasks: a charge with retries and a time limit, a receipt, a long report and a nightly clean-up."""
+"""The tasks: a charge with a time limit, a receipt, a long report and a nightly clean-up."""
 
 import time
 
 from django.core.mail import send_mail
 from django.core.management import call_command
+from django.db import OperationalError
 
 from palm.django import get_progress, set_progress, task
 from shop.models import Order
 
+OUTAGES = OSError, TimeoutError, OperationalError  # the errors of smtplib are OSErrors
 
-@task(retries=2, backoff=0.5, retry_on=ConnectionError, timeout=10)
+
+@task(retries=2, backoff=0.5, retry_on=OUTAGES, timeout=10)
 def charge(order_id: int) -> str:
     """Stands in for a request to a bank, which cannot be reached for an address that ends in `.invalid`."""
     order = Order.objects.get(id=order_id)
@@ -18,8 +21,9 @@ def charge(order_id: int) -> str:
     return f"charged for {order.item}"
 
 
-@task
+@task(retries=5, backoff=1, retry_on=OUTAGES)
 def send_receipt(order_id: int) -> str:
+    """A retry may send the mail twice, which is better than a charge without a receipt."""
     order = Order.objects.get(id=order_id)
     send_mail("Your receipt", f"Thank you for buying {order.item}.", "shop@example.com", [order.address])
     return f"sent to {order.address}"

@@ -32,8 +32,9 @@ class Warehouse(palm.RegisteredServer):
         self.settings = CheckoutSettings()
         self.redis = redis.Redis.from_url(self.settings.redis_url)
 
+    @palm.function(retries=5, backoff=1, retry_on=(OSError, redis.RedisError))  # the order is already paid for
     def notify(self, receipt: Receipt) -> Receipt:
-        """Mail a packing slip. A crash just after the mail sends it twice, which is better than losing it."""
+        """Mail a packing slip. A fault just after the mail sends it twice, which is better than losing it."""
         if self.redis.sismember("notified", receipt.id):
             return receipt
         slip = EmailMessage()

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from pydantic import BaseModel, PositiveInt
 from sqlalchemy import select
 from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
 import palm
@@ -84,7 +85,7 @@ class Inventory(palm.RegisteredServer):
             raise NotFound("no such item", details={"item": item})
         return stock.count
 
-    @palm.rpc
+    @palm.rpc(retries=3, backoff=0.1, retry_on=(OSError, DBAPIError))  # a commit that fails may have taken effect
     async def order(self, item: str, count: PositiveInt = 1) -> Receipt:
         """Take items from the stock."""
         async with self.sessions.begin() as session:
