@@ -141,6 +141,16 @@ def test_crash_without_a_restart_excuses_no_later_exception(tmp_path):
     assert blamed(run(tmp_path, "self.enqueue('shop.fail', 0, delay=30)", script=script)) == ["shop.fail"]
 
 
+@pytest.mark.parametrize(
+    ("step", "functions"),
+    [("do: crash, who: one", ["shop.write"]), ("do: service.down, service: cache, for: 1s", [])],
+)
+def test_crash_nearby_does_not_excuse_a_failure_by_the_search(step, functions, tmp_path):
+    search = "{id: search, at: 2s, do: intercept, effect: SET key, fault: refuse, recover: true}"
+    order = "[self.enqueue('shop.write', 0, delay=delay) for delay in (0.7, 6)]"
+    assert blamed(run(tmp_path, order, script=f"{{id: fault, at: 0.5s, {step}}}, {search}")) == functions
+
+
 def test_unknown_fate_of_an_at_most_once_task_is_accepted(tmp_path):
     script = "{id: fault, at: 0s, do: intercept, effect: SET key, fault: crash, by: 1s, recover: true}"
     result = run(tmp_path, "self.enqueue('shop.write_once', 0)", script=script)

@@ -18,8 +18,9 @@ from palm.errors import (
     HandlerFailed,
     PalmError,
 )
+from palm.scenario.actions import Action, JournalFault, NetworkFault, ServiceFault
 from palm.scenario.actions.processes import Crash, Drift, JumpClock, MarkFault
-from palm.scenario.actions.services import Intercept
+from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.run.task_wait import SETTLE_NS, Query
 from palm.scenario.scenario import Scenario
@@ -56,8 +57,9 @@ class FailedTask(NamedTuple):
 
 
 class _Disturbance(NamedTuple):
-    """The time (ns) from a scripted fault until the recovery from it."""
+    """The time (ns) from a step's fault until the recovery from it."""
 
+    action: Action
     start: float
     end: float
     is_absence: bool = False
@@ -127,11 +129,26 @@ def _is_expected(task: FailedTask, allowed: Collection[str]) -> bool:
 
 
 def _was_disturbed(task: FailedTask, disturbances: Sequence[_Disturbance], began_at: float) -> bool:
+    """Whether a scripted fault can have failed the task's last try."""
     start, end = ((at - began_at) * NANOSECONDS for at in (task.tried_at, task.finished_at))
-    is_own_error = isinstance(task.error, HandlerFailed) and task.error.cause is None
-    return any(
-        start <= fault.end and fault.start <= end and not (fault.is_absence and is_own_error) for fault in disturbances
-    )
+    faults = [fault for fault in disturbances if start <= fault.end and fault.start <= end]
+    if isinstance(task.error, HandlerFailed) and task.error.cause is None:
+        faults = [fault for fault in faults if not fault.is_absence]
+    if any(_is_searched(fault.action) and _fails_requests(fault.action) for fault in faults):
+        faults = [fault for fault in faults if _fails_requests(fault.action)]  # a crash nearby must not hide this
+    return not all(_is_searched(fault.action) for fault in faults)
+
+
+def _is_searched(action: Action) -> bool:
+    return isinstance(action, Intercept) and action.recover
+
+
+def _fails_requests(action: Action) -> bool:
+    if isinstance(action, Intercept):
+        return action.fault in REQUEST_FAULTS
+    if isinstance(action, MarkFault):
+        return action.effect == "fail"
+    return isinstance(action, ServiceFault | JournalFault | NetworkFault)
 
 
 def _disturbances(scenario: Scenario, history: History, intercepted_ns: Mapping[str, int]) -> Iterator[_Disturbance]:
@@ -141,7 +158,8 @@ def _disturbances(scenario: Scenario, history: History, intercepted_ns: Mapping[
         [span] = spans = list(history.active[step.id])
         match step.action:
             case Intercept(recover=True):
-                spans = []
+                spans, at_ns = [], intercepted_ns[step.id]
+                yield _Disturbance(step.action, at_ns - CLOCK_TOLERANCE_NS, at_ns)
             case Intercept(by_ns=by_ns):
                 spans = [Interval(intercepted_ns[step.id], intercepted_ns[step.id] + (by_ns or 0))]
             case MarkFault() as fault:
@@ -150,10 +168,10 @@ def _disturbances(scenario: Scenario, history: History, intercepted_ns: Mapping[
                 spans = [Interval(at, at + fault.by_ns) for at in times] or spans
             case Crash() if span.end >= history.end_ns:  # it was never restarted
                 spans = [Interval(span.start, span.start)]
-                yield _Disturbance(span.start, inf, is_absence=True)
+                yield _Disturbance(step.action, span.start, inf, is_absence=True)
             case Drift() | JumpClock():  # the journal's times come from the processes' clocks
-                yield _Disturbance(-inf, inf)
-        yield from (_Disturbance(start - CLOCK_TOLERANCE_NS, end + SETTLE_NS) for start, end in spans)
+                yield _Disturbance(step.action, -inf, inf)
+        yield from (_Disturbance(step.action, start - CLOCK_TOLERANCE_NS, end + SETTLE_NS) for start, end in spans)
 
 
 def _broken(function: str, tasks: Sequence[FailedTask]) -> CheckResult:
