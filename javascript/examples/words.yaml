@@ -13,3 +13,4 @@ script:
 expect:
   finally: [{check: exactly-once, job: main}]
   sometimes: [{seen: redelivered}]
+  allow_blind: [unseen-writes]  # --explore cannot see that this server writes nothing

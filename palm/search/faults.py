@@ -29,6 +29,8 @@ FAULTS = {
 }
 PLANNED_FAULTS = ("kill", "delay", "refuse", "lose-reply")
 """The kinds that every search tries at every place."""
+SCENARIO_FAULTS = ("kill", "kill-program", "delay", "refuse", "lose-reply")
+"""The same kinds in `palm simulate --faults`, which tells the kill of a program from that of a server."""
 LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
 """The kinds that hold up a process or a request for several seconds."""
 
@@ -38,6 +40,8 @@ length is ordinary timing, which a correct server must survive.
 """
 PAUSE_MS = 8_000
 """Outlasts the detection of a failed instance, so that a message runs again while its first run is frozen."""
+MAX_FAILED_STARTS = 4
+"""How often an instance may fail to start after a fault. A start may fail because of the fault itself."""
 _LOST_HTTP_REPLY_MS = 35_000
 """Outlasts the usual timeouts of HTTP clients and of calls, which are up to 30 s."""
 

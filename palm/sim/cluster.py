@@ -226,6 +226,7 @@ class Cluster:
         """A callback that receives the `ProcessContext` of each new server process, before any of the user's server
         functions run.
         """
+        self.on_failed_start: Callable[[SimInstance], None] = lambda instance: None
         self.repeats: Repeats | None = None
         """Counts the messages that run more than once, if it is set before the servers are added."""
         self.start_dispatcher = start_dispatcher
@@ -434,6 +435,7 @@ class Cluster:
     def _refuse(self, instance: SimInstance, error: NameTaken | StartFailed) -> None:
         instance.refused = error
         self.start_failures.append((instance, error))
+        self.on_failed_start(instance)
 
     def _dispatch(self, instance: SimInstance) -> None:
         if self.start_dispatcher and instance.serving and instance.context and not instance.is_draining:

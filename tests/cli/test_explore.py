@@ -9,7 +9,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.cli.main import main
-from palm.lab.kill_search import plan_kills, try_kill
+from palm.lab.faults.plan import plan_search
+from palm.lab.faults.runs import Trials
 from palm.lab.sweep import SweepTask, sweep
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
@@ -88,11 +89,19 @@ def write(folder, *body, check="pass", init="pass", count=1, more=""):
 @pytest.fixture
 def explore(capsys):
     def run_command(file, *options):
-        code = main(["simulate", str(file), "--explore", "--jobs", "1", *options])
+        code = main(["simulate", str(file), "--explore", "--faults", "kill", "--jobs", "1", *options])
         output = "".join(capsys.readouterr())
         return code, json.loads(output) if "--json" in options else output
 
     return run_command
+
+
+def plan_kills(file):
+    return plan_search(load(file), 1, ["kill"])
+
+
+def try_kill(file, kill):
+    return Trials(SweepTask(str(file), 1), plan_kills(file).usual).try_fault(kill)
 
 
 def source_at(position):
@@ -108,11 +117,11 @@ def test_each_write_gets_one_kill_just_after_it(pushes, tmp_path_factory):
     lines = [push.format(index) for index, push in enumerate(pushes)]
     whole = list(range(len(lines)))
     file = write(tmp_path_factory.mktemp("shop"), *lines, check=f"return log != {whole} and str(log) or None")
-    plan = plan_kills(load(file), 1)
-    assert [kill.location.place.callers[0].text for kill in plan.kills] == lines
-    assert plan.baseline.trace_hash == run(load(file), 1).trace_hash and not plan.unreachable
-    for index, kill in enumerate(plan.kills):
-        outcome = try_kill(SweepTask(str(file), 1), kill)
+    plan = plan_kills(file)
+    assert [kill.place.callers[0].text for kill in plan.faults] == lines
+    assert plan.baseline.trace_hash == run(load(file), 1).trace_hash and not plan.blind_spots
+    for index, kill in enumerate(plan.faults):
+        outcome = Trials(SweepTask(str(file), 1), plan.usual).try_fault(kill)
         assert outcome.has_happened and outcome.result.checks[1].why == f"check: {whole[: index + 1] + whole}"
 
 
@@ -173,15 +182,29 @@ def test_select_gets_a_kill_if_its_function_can_write(tmp_path, explore):
     assert verdicts == {body[0]: "holds", body[2]: "broken"} and report["unreachable"] == []
 
 
-def test_pass_names_the_writes_that_it_did_not_try(tmp_path, explore):
-    from_c = "posix.write(fd := posix.open(os.environ['DATA'] + '2', os.O_CREAT | os.O_WRONLY), b'x'); posix.close(fd)"
-    body = SAFE, "await self.astore.put('k', b'v')", "await self.acall('shop.idle', 1)", from_c
-    file = write(tmp_path, *body, "await asyncio.sleep(16)", UNSAFE, init="open(os.environ['DATA'], 'w').close()")
-    code, output = explore(file)
-    assert code == 0 and "tried 1 line with 1 kill" in output
-    assert re.search("missed .* open at .* before the script began\nmissed .* RPUSH at .* settle period", output)
-    assert "calls to other PALM functions, writes that a library makes from C, writes to the store" in output
-    assert plan_kills(load(file), 1).baseline.trace_hash == run(load(file), 1).trace_hash
+def test_writes_of_a_constructor_the_store_a_call_and_the_settle_period_get_kills(tmp_path, explore):
+    body = "await self.astore.put('k', b'v')", "await self.acall('shop.idle', 1)", "await asyncio.sleep(16)", SAFE
+    file = write(tmp_path, *body, init="open(os.environ['DATA'], 'w').close()")
+    file.write_text(file.read_text().replace("host: one,", "host: one, memory: durable,"))
+    code, report = explore(file, "--json")
+    effects = [kill["effect"] for kill in report["kills"] if kill["happened"]]
+    assert (code, report["missed"], effects) == (0, [], ["open", "store.put", "call shop.idle", "SET"])
+    assert plan_kills(file).baseline.trace_hash == run(load(file), 1).trace_hash
+
+
+def test_only_replica_of_a_store_in_memory_is_not_killed_after_its_write(tmp_path):
+    file = write(tmp_path, SAFE, "await self.astore.put('k', b'v')")
+    assert [kill.operation for kill in plan_kills(file).faults] == ["SET"]
+
+
+@pytest.mark.parametrize(("setting", "expected_code"), [("", 2), ("  allow_blind: [unseen-writes]", 0)])
+def test_write_from_c_is_inconclusive_unless_it_is_accepted(setting, expected_code, tmp_path, explore):
+    from_c = "posix.write(fd := posix.open(os.environ['DATA'], os.O_CREAT | os.O_WRONLY), b'x'); posix.close(fd)"
+    code, output = explore(write(tmp_path, SAFE, from_c, more=setting))
+    assert code == expected_code and "tried 1 line with 1 kill" in output
+    assert bool(re.search(r'blind .* wrote to .*data.* `expect: {allow_blind: \["unseen-writes"\]}`', output)) == bool(
+        code
+    )
 
 
 def test_watching_does_not_change_the_run(tmp_path):
@@ -194,14 +217,33 @@ def test_watching_does_not_change_the_run(tmp_path):
     text = file.read_text().replace("services: {", services).replace("30s, settle: 15s", "4s, settle: 2s")
     file.write_text(text.replace("env: {", 'env: {PALM_JOURNAL: "postgresql://db/x", '))
     [in_worker] = sweep([SweepTask(str(file), 1)], jobs=2)
-    assert plan_kills(load(file), 1).baseline.trace_hash == in_worker.result.trace_hash
+    assert plan_kills(file).baseline.trace_hash == in_worker.result.trace_hash
 
 
 def test_kill_at_another_line_does_not_count(tmp_path):
     file = write(tmp_path, SAFE)
-    [kill] = plan_kills(load(file), 1).kills
+    [kill] = plan_kills(file).faults
     write(tmp_path, "pass", SAFE)
-    assert not try_kill(SweepTask(str(file), 1), kill).has_happened
+    assert not try_kill(file, kill).has_happened
+
+
+@pytest.mark.parametrize(("odd_plans", "expected_code"), [(1, 0), (9, 2)])
+def test_missed_kill_is_aimed_again_and_is_inconclusive_if_it_keeps_missing(
+    odd_plans, expected_code, tmp_path, explore, monkeypatch
+):
+    """Only the runs that plan make an extra write, as a first run does when it fills a library's cache."""
+    plans = []
+
+    def plan_with_extra_write(*arguments):
+        plans.append(None)
+        with monkeypatch.context() as patch:
+            patch.setenv("EXTRA", "yes" * (len(plans) <= odd_plans))
+            return plan_search(*arguments)
+
+    monkeypatch.setattr("palm.cli.simulate.explore_search.plan_search", plan_with_extra_write)
+    code, output = explore(write(tmp_path, "os.environ.get('EXTRA') and self.cache.set('extra', 1)", SAFE))
+    assert code == expected_code and ("kept missing" in output) == bool(code)
+    assert code or "tried 1 line with 1 kill" in output
 
 
 def test_reads_leave_nothing_to_try(tmp_path, explore):

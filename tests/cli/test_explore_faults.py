@@ -1,7 +1,8 @@
-"""`palm simulate --explore --faults` also delays and refuses operations, and kills a scenario's programs."""
+"""`palm simulate --explore` also delays and refuses operations, loses replies, and kills a scenario's programs."""
 
 import json
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,11 +10,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.cli.main import main
-from palm.lab.faults.kinds import FaultKind
-from palm.lab.faults.plan import plan_faults
-from palm.lab.faults.runs import try_fault
-from palm.lab.faults.tracing import Trace
-from palm.lab.kill_search import plan_kills
+from palm.lab.faults.plan import plan_search
+from palm.lab.faults.runs import Trials
 from palm.lab.sweep import SweepTask
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load, parse
@@ -77,6 +75,7 @@ expect:
 LOAD = "load: [{{id: main, client: edge, route: [{route}], messages: {{count: {count}, payload: numbers}}, {job}}}]"
 PROGRAM = 'programs: [{id: job, host: edge, run: "shop.py:main"}]'
 EXACTLY_ONCE = ", {check: exactly-once, job: main}"
+RESULTS = ", {check: results, job: main, file: expected.txt}"
 PUSH = "self.cache.rpush('log', number)"
 
 
@@ -100,8 +99,11 @@ def explore(capsys):
 
 
 def faults_of(file, kind):
-    scenario = load(file)
-    return plan_faults(scenario, plan_kills(scenario, 1).log, [kind])[0]
+    return sorted(plan_search(load(file), 1, [kind]).faults, key=lambda fault: fault.nth)
+
+
+def try_fault(file, fault):
+    return Trials(SweepTask(str(file), 1), plan_search(load(file), 1).usual).try_fault(fault)
 
 
 def source_at(position):
@@ -142,31 +144,32 @@ def test_each_place_gets_three_delays_and_each_request_a_refusal(operations, cou
     check = "return ' '.join(item.error for item in history.received['main']).strip()"
     file = write(tmp_path_factory.mktemp("shop"), *body, count=count, more=TIMED, check=check)
     hits = []
-    for fault in faults_of(file, FaultKind.DELAY) + faults_of(file, FaultKind.REFUSE):
-        [report] = [check.why for check in run(parse(fault.added_to(str(file)), str(file)), 1).checks[1:2]]
+    for fault in faults_of(file, "delay") + faults_of(file, "refuse"):
+        scenario = parse(replace(fault, resend=False).added_to(str(file)), str(file))
+        [report] = [check.why for check in run(scenario, 1).checks[1:2]]
         hits.append(report.removeprefix("check: AssertionError: "))
     places = range(len(operations))
     delays = [f"delayed {index} {number}" for number in range(min(count, 3)) for index in places]
-    assert [hit for hit in hits if hit.startswith("delayed")] == delays
+    assert sorted(hit for hit in hits if hit.startswith("delayed")) == sorted(delays)
     refused = sorted(int(hit.split()[1]) for hit in hits if not hit.startswith("delayed"))
     assert refused == [index for index in places if operations[index] != FILE_WRITE]
 
 
 def test_fault_at_another_line_does_not_count(tmp_path):
     file = write(tmp_path, PUSH, count=1)
-    faults = faults_of(file, FaultKind.DELAY) + faults_of(file, FaultKind.REFUSE)
-    assert [try_fault(SweepTask(str(file), 1), fault).is_tried for fault in faults] == [True, True]
+    faults = faults_of(file, "delay") + faults_of(file, "refuse")
+    assert [try_fault(file, fault).is_tried for fault in faults] == [True, True]
     write(tmp_path, "pass", PUSH, count=1)
-    assert [try_fault(SweepTask(str(file), 1), fault).is_tried for fault in faults] == [False, False]
+    assert [try_fault(file, fault).is_tried for fault in faults] == [False, False]
 
 
 def test_timeline_does_not_change_the_run(tmp_path):
     body = "await self.astore.put('set', b'v')", "await self.acall('stock.take', number)", "self.cache.set('k', 1)"
-    file = write(tmp_path, *body, "return 1", define="async def", job="window: 3", stock="connect().set('s', 1)")
-    for fault in faults_of(file, FaultKind.DELAY)[-2:]:
-        scenario, trace = parse(fault.added_to(str(file)), str(file)), Trace(fault, [])
-        assert run(scenario, 1, watcher=trace).trace_hash == run(scenario, 1).trace_hash
-        assert trace.location == fault.location
+    body = FILE_WRITE, "os.path.exists(os.environ['DATA'] + '-set-get')", *body, "return 1"
+    script = "script: [{id: lag, at: 0s, do: intercept, effect: set, nth: 4, fault: delay, by: 1s}]"
+    work = LOAD.format(count=3, job="window: 3", route="shop.order") + f"\n{script}"
+    file = write(tmp_path, *body, define="async def", work=work, stock="connect().set('s', 1)")
+    assert plan_search(load(file), 1).baseline.trace_hash == run(load(file), 1).trace_hash
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -176,7 +179,7 @@ def test_empty_read_of_a_stream_does_not_get_the_kill(protocol, position, tmp_pa
     add = "number == 1 and self.cache.xadd('s', {'n': 1})"
     reads = [f"self.cache.xreadgroup('g', 'c', {{'s': {id!r}}})" for id in dict.fromkeys([">", position])]
     file = write(tmp_path, add, *reads, count=2, start=start)
-    kills = [kill for kill in plan_kills(load(file), 1).kills if kill.location.place.callers[-1].text == reads[-1]]
+    kills = [kill for kill in faults_of(file, "kill") if kill.place.callers[-1].text == reads[-1]]
     assert kills[-1].nth == 2 * len(reads)
 
 
@@ -212,10 +215,7 @@ def test_refusal_finds_an_error_that_is_dropped(tmp_path, explore):
     file = write(tmp_path, f"with suppress(redis.RedisError): {PUSH}", check="assert {*numbers('log')} == {0, 1, 2}")
     code, report = explore(file, "all", "--json")
     assert code == 1 and [kill["verdict"] for kill in report["kills"]] == ["holds"] and report["lines"] == 1
-    assert [(fault["fault"], bool(fault["found"])) for fault in report["faults"]][-2:] == [
-        ("delay", False),
-        ("refuse", True),
-    ]
+    assert [fault["fault"] for fault in report["faults"] if fault["found"]] == ["refuse"]
 
 
 def test_account_shows_the_recovery_after_a_kill(tmp_path, explore):
@@ -249,13 +249,14 @@ FLUSHER = """
 from concurrent.futures import Future
 
 def flush(waiting):
-    time.sleep(1)
-    try:
-        connect().rpush('log', len(waiting))
-    except redis.RedisError as error:
-        [future.set_exception({}) for future in waiting]
-    else:
-        [future.set_result(None) for future in waiting]
+    while not time.sleep(1):
+        batch, waiting[:] = waiting[:], []
+        try:
+            batch and connect().rpush('log', len(batch))
+        except redis.RedisError as error:
+            [future.set_exception({}) for future in batch]
+        else:
+            [future.set_result(None) for future in batch]
 """
 START_FLUSH = "threading.Thread(target=flush, args=[self.waiting]).start()"
 WAIT_FOR_FLUSH = "self.waiting.append(future := Future())", "future.result()"
@@ -264,7 +265,7 @@ PASSED_ON = {
     "refusal of a background flush": ("refuse", WAIT_FOR_FLUSH, FLUSHED | {"more": FLUSHER.format("error")}),
     "refusal of a flush that the first call starts": (
         "refuse",
-        [f"self.waiting or {START_FLUSH}", *WAIT_FOR_FLUSH],
+        [f"number or {START_FLUSH}", *WAIT_FOR_FLUSH],
         FLUSHED | {"start": "self.waiting = []", "more": FLUSHER.format("error")},
     ),
     "refusal": ("refuse", [PUSH], {}),
@@ -308,11 +309,135 @@ PASSED_ON = {
 
 
 @pytest.mark.parametrize("name", PASSED_ON)
-def test_error_that_reaches_the_caller_excuses_the_missing_result(name, tmp_path, explore):
+def test_message_that_the_fault_has_failed_is_sent_again_or_excused(name, tmp_path, explore):
     kind, body, parts = PASSED_ON[name]
     never = "  never: [{seen: failed}, {seen: expired}]"
     code, output = explore(write(tmp_path, *body, checks=EXACTLY_ONCE, expect=never, **parts), kind)
-    assert code == 0 and re.search(r"in \d runs? the fault reached the caller, which excused exactly-once", output)
+    assert code == 0 and ("which excused exactly-once" if name == "deadline" else "was sent again") in output
+
+
+ANSWER = "try: " + PUSH, "except redis.RedisError: raise palm.ApplicationError('later')"
+
+
+@pytest.mark.parametrize(("body", "options"), [([PUSH], "at_most_once=True"), (ANSWER, "")])
+@pytest.mark.parametrize(("check", "expected_code"), [("{0, 1, 2} - failed", 0), ("{0, 1, 2}", 1)])
+def test_application_error_and_at_most_once_are_not_sent_again(body, options, check, expected_code, tmp_path, explore):
+    file = write(tmp_path, *body, options=options, checks=EXACTLY_ONCE, check=f"assert {{*numbers('log')}} == {check}")
+    code, output = explore(file, "refuse")
+    assert code == expected_code and "so it was sent again" not in output and "BROKEN  exactly-once" not in output
+    assert ("are not sent again" if code else "which excused exactly-once") in output
+
+
+def test_message_that_fails_without_the_fault_is_not_sent_again(tmp_path, explore):
+    body = "self.cache.hincrby('runs', number)", "assert number != 1"
+    file = write(tmp_path, *body, check="assert int(cache.hget('runs', 1) or 0) <= 1")
+    assert explore(file, "refuse,delay")[0] == 0
+
+
+@settings(max_examples=4, deadline=None, suppress_health_check=["function_scoped_fixture"])
+@given(
+    route=st.sampled_from(["shop.order", "shop.order, stock.take"]),
+    job=st.sampled_from(["window: 1", "window: 3", "calls: true", "ordered: true", "deadline: 5s"]),
+    hosts=st.sampled_from(["one", "one, two"]),
+    options=st.sampled_from(["", "retries=1", "timeout=1", "concurrency=2"]),
+)
+@example(route="shop.order, stock.take", job="calls: true", hosts="one, two", options="")
+def test_check_that_was_written_for_kills_survives_every_fault(route, job, hosts, options, tmp_path_factory, explore):
+    """Each message leaves its id once at each stage, however often it runs."""
+    record = "connect(socket_timeout=2).sadd('{}', self.message.id)"
+    check = f"assert not failed and [cache.scard(key) for key in 'ab'] == [2, {2 * ('stock' in route)}]"
+    parts = {"route": route, "job": job, "hosts": hosts, "options": options, "stock": record.format("b")}
+    file = write(tmp_path_factory.mktemp("shop"), record.format("a"), "return 1", count=2, check=check, **parts)
+    code, output = explore(file, "refuse,lose-reply,delay")
+    assert code == 0, output
+
+
+CHARGE, RECORD = "self.cache.sadd('charged', number)", "self.cache.sadd('orders', number)"
+REFUND = "self.cache.srem('charged', number); raise"
+CHARGED_IF_PLACED = "assert set(map(int, cache.smembers('charged'))) == {0, 1} - failed, 'not refunded'"
+
+
+@pytest.mark.parametrize(
+    ("body", "kind", "expected_code"),
+    [
+        ([CHARGE, RECORD], "refuse", 1),
+        ([CHARGE, f"try: {RECORD}", f"except redis.RedisError: {REFUND}"], "refuse", 0),
+        ([CHARGE, f"try: {RECORD}", f"except redis.RedisError: {REFUND}"], "lose-reply", 1),
+        ([f"try: {CHARGE}; {RECORD}", f"except redis.RedisError: {REFUND}"], "", 0),
+    ],
+)
+def test_resend_does_not_hide_what_a_failed_message_leaves_behind(body, kind, expected_code, tmp_path, explore):
+    file = write(tmp_path, *body, count=2, check=CHARGED_IF_PLACED, checks=EXACTLY_ONCE)
+    code, output = explore(file, kind)
+    assert code == expected_code and ("so it allows for failures" in output) == bool(code)
+    for saved in map(load, tmp_path.glob("found/*")):
+        replayed = run(saved, 1)
+        assert replayed.trace_hash == saved.found.trace and "not refunded" in replayed.checks[1].why
+        write(tmp_path, f"try: {CHARGE}; {RECORD}", f"except redis.RedisError: {REFUND}", check=CHARGED_IF_PLACED)
+        assert run(saved, 1).verdict.value == "holds"
+
+
+def test_check_that_raises_for_a_failed_message_does_not_hide_one_that_allows_for_it(tmp_path, explore):
+    more = "def strict(history): [_, _] = connect().smembers('orders')"
+    checks = ', {check: custom, run: "shop.py:strict"}'
+    code, output = explore(
+        write(tmp_path, CHARGE, RECORD, count=2, check=CHARGED_IF_PLACED, more=more, checks=checks), "refuse"
+    )
+    assert code == 1 and "not refunded" in output
+
+
+@pytest.mark.parametrize(("key", "expected_code"), [("self.message.id", 0), ("f'{self.message.id}/{attempt}'", 1)])
+def test_lost_reply_finds_a_retry_with_a_new_key(key, expected_code, tmp_path, explore):
+    body = (
+        "for attempt in range(2):",
+        "    with suppress(redis.TimeoutError):",
+        f"        return connect(socket_timeout=3).sadd('charges', {key})",
+    )
+    code, output = explore(write(tmp_path, *body, count=1, check="assert cache.scard('charges') == 1"), "")
+    assert code == expected_code and ("BROKEN  left unanswered at SADD" in output) == bool(code)
+
+
+def test_check_that_time_alone_breaks_is_not_blamed_on_a_lost_reply(tmp_path, explore):
+    parts = {"start": "self.cache.set('k', 1, ex=30, nx=True)", "check": "assert cache.get('k')"}
+    file = write(tmp_path, "requests.post('http://bank')", count=1, **parts)
+    code, output = explore(file, "lose-reply")
+    assert code == 0 and "fail without any fault" in output
+
+
+@pytest.mark.parametrize("is_prepared", [True, False])
+def test_delay_finds_a_file_that_vanishes_between_exists_and_open(is_prepared, tmp_path, explore):
+    """The prepared file is outside the run's folder, and changes only after it has been read."""
+    (tmp_path / "page").write_text("page")
+    path = repr(str(tmp_path / "page")) if is_prepared else "os.environ['DATA']"
+    start = "pass" if is_prepared else f"open({path}, 'w').close()"
+    body = f"if number: os.remove({path})", f"elif os.path.exists({path}):", f"    open({path}).close()"
+    file = write(tmp_path, *body, start=start, count=2, job="rate: 1/s", options="concurrency=2", checks=EXACTLY_ONCE)
+    code, output = explore(file, "delay")
+    assert code == 1 and "BROKEN  delayed at read" in output and "FileNotFoundError" in output
+
+
+@pytest.mark.parametrize(("fee", "expected_code"), [("sadd('fees', number)", 0), ("sadd('fees', time.time())", 1)])
+def test_code_of_a_delayed_task_gets_faults(fee, expected_code, tmp_path, explore):
+    enqueue = "self.enqueue('stock.take', number, id=str(number), delay=15)"
+    parts = {"stock": f"connect().{fee}", "stock_options": "retries=1", "check": "assert cache.scard('fees') == 1"}
+    code, output = explore(write(tmp_path, enqueue, count=1, **parts), "")
+    assert code == expected_code and ("BROKEN  killed after SADD" in output) == bool(code)
+
+
+@pytest.mark.parametrize("route", ["self.call('stock.take', number)", "list(self.remote(Stock.listed)(number))"])
+def test_kill_after_a_call_or_a_stream_finds_that_it_is_repeated(route, tmp_path, explore):
+    more = "\n    def listed(self, number: int) -> Iterator[int]:\n        yield self.take(number) or 1"
+    parts = {"stock": "connect().sadd('ids', self.message.id)", "check": "assert cache.scard('ids') == 1"}
+    file = write(tmp_path, route, count=1, more=more, **parts)
+    file.write_text(file.read_text().replace("[take]", "[take, listed]"))
+    code, output = explore(file, "kill")
+    assert code == 1 and re.search("BROKEN  killed after (call|stream).* in shop.order", output)
+
+
+def test_task_that_a_refusal_fails_for_good_breaks_the_run(tmp_path, explore):
+    enqueue = "self.enqueue('stock.take', number, id=str(number))"
+    code, output = explore(write(tmp_path, enqueue, stock=TAKE, count=1), "refuse")
+    assert code == 1 and "BROKEN  tasks" in output
 
 
 ENGINE = """
@@ -373,7 +498,6 @@ NOT_EXPLAINED = {
         ],
         {"define": "async def", "count": 1, "more": RING},
     ),
-    "a task fails": ("refuse", ["self.enqueue('stock.take', number).result()"], {"stock": TAKE, "count": 1}),
 }
 
 
@@ -393,15 +517,14 @@ def test_timeouts_behind_a_leaked_lock_are_not_excused(kind, options, wait_s, ha
     body += ("except KeyError: pass", "self.lock.release()") if has_leak else ("finally: self.lock.release()",)
     parts = {"define": "async def", "start": "self.lock = asyncio.Lock()", "options": options}
     code, output = explore(write(tmp_path, *body, count=2, job="window: 2", checks=EXACTLY_ONCE, **parts), kind)
-    assert code == has_leak and ("which excused exactly-once" in output) != has_leak
-    assert ("the failure of message 1 of main" in output) == has_leak
+    assert code == has_leak and ("BROKEN  exactly-once" in output) == has_leak
 
 
 @pytest.mark.parametrize(("factor", "excused"), [(1, ["results"]), (10, [])])
 def test_results_may_lack_only_those_of_the_failed_message(factor, excused, tmp_path, explore):
     (tmp_path / "expected.txt").write_text("1\n2\n3\n0\n0\n0\n")
     body = "self.cache.set(number, 1)", "yield 0", f"yield (number + 1) * (1 if self.cache.exists(0) else {factor})"
-    file = write(tmp_path, *body, checks=", {check: results, job: main, file: expected.txt}", **GENERATOR)
+    file = write(tmp_path, *body, checks=RESULTS, options="at_most_once=True", **GENERATOR)
     _, report = explore(file, "refuse", "--json")
     assert report["faults"][0]["excused"] == excused
 
@@ -409,37 +532,24 @@ def test_results_may_lack_only_those_of_the_failed_message(factor, excused, tmp_
 def test_message_may_not_return_the_result_of_the_failed_one(tmp_path, explore):
     (tmp_path / "expected.txt").write_text("0\n1\n2\n")
     body = "self.replies.append(number)", PUSH, "return self.replies.pop(0)"
-    file = write(tmp_path, *body, start="self.replies = []", checks=", {check: results, job: main, file: expected.txt}")
+    file = write(tmp_path, *body, start="self.replies = []", checks=RESULTS, options="at_most_once=True")
     code, output = explore(file, "refuse")
     assert code == 1 and "BROKEN  results" in output and "`results` may lack only" in output
 
 
 @pytest.mark.parametrize(
-    ("check", "options", "expected_code"),
+    ("call", "options", "expected_code"),
     [
-        ("assert numbers('log') == [0, 1, 2]", "", 1),
-        ("assert numbers('log') == [0, 1, 2]", "retries=1", 0),
-        ("assert {*numbers('log')} == {0, 1, 2} - failed", "", 0),
-        ("[_, _, _] = numbers('log')", "", 3),
+        ("client.call('shop.order', 1)", "", 0),
+        ("client.call('shop.order', 1)", "at_most_once=True", 0),
+        ("assert client.run('job', [1], 'shop.order').ledger.delivered", "", 0),
+        ("client.enqueue('shop.order', 1).result()", "", 1),
     ],
 )
-def test_custom_check_is_never_excused(check, options, expected_code, tmp_path, explore):
-    code, output = explore(write(tmp_path, PUSH, check=check, options=options, checks=EXACTLY_ONCE), "refuse")
-    assert code == expected_code and "BROKEN  exactly-once" not in output
-    assert ("failed message 0 of main (ConnectionError" in output) == ("needs `retries`" in output) == bool(code)
-
-
-@pytest.mark.parametrize(
-    ("call", "expected_code"),
-    [
-        ("client.call('shop.order', 1)", 0),
-        ("assert client.run('job', [1], 'shop.order').ledger.delivered", 1),
-        ("client.enqueue('shop.order', 1).result()", 1),
-    ],
-)
-def test_program_may_raise_the_error_of_its_call(call, expected_code, tmp_path, explore):
-    code, output = explore(write(tmp_path, PUSH, work=PROGRAM, more=f"def main(client): {call}"), "refuse")
-    assert code == expected_code and ("which excused program" in output) == (not code)
+def test_call_of_a_program_is_sent_again_or_may_raise(call, options, expected_code, tmp_path, explore):
+    file = write(tmp_path, PUSH, work=PROGRAM, more=f"def main(client): {call}", options=options)
+    code, output = explore(file, "refuse")
+    assert code == expected_code and ("which excused program" in output) == bool(options)
     assert "fails as it is written" not in output
 
 
@@ -457,10 +567,17 @@ def main(client):
     [("raise", 0), ("client.call('shop.order', 1)", 1), ("raise RuntimeError('not refunded')", 1)],
 )
 def test_program_is_excused_only_for_the_error_of_the_fault(handler, expected_code, tmp_path, explore):
-    file = write(tmp_path, *KEEPS_FAILING, work=PROGRAM, more=HANDLING_PROGRAM.format(handler))
-    code, output = explore(file, "refuse")
+    program = HANDLING_PROGRAM.format(handler)
+    code, output = explore(
+        write(tmp_path, *KEEPS_FAILING, work=PROGRAM, more=program, options="at_most_once=True"), "refuse"
+    )
     assert code == expected_code and ("BROKEN  refused at" in output) == bool(code)
-    assert ("raises that call's error unchanged" in output) == bool(code)
+
+
+def test_program_that_allows_for_a_failure_is_judged_before_the_resend(tmp_path, explore):
+    program = HANDLING_PROGRAM.format("assert not connect().scard('charged'), 'not refunded'")
+    code, output = explore(write(tmp_path, CHARGE, RECORD, work=PROGRAM, more=program), "refuse")
+    assert code == 1 and "not refunded" in output
 
 
 RACING_PROGRAM = """
@@ -479,40 +596,34 @@ def test_timeout_of_a_program_after_an_answered_request_is_a_bug(tmp_path, explo
     assert code == 1 and "BROKEN  delayed at SET" in output
 
 
-def test_start_that_fails_after_an_answered_request_is_a_bug(tmp_path, explore):
-    start = "self.cache.set('lease', 1, ex=2); self.cache.ping(); assert self.cache.get('lease')"
-    code, output = explore(write(tmp_path, "pass", start=start, checks=EXACTLY_ONCE, count=1), "delay")
-    assert code == 1 and "BROKEN  delayed at PING" in output
+def test_instance_that_no_longer_starts_is_a_bug(tmp_path, explore):
+    start = "assert self.cache.set('starting', 1, nx=True); self.cache.delete('starting')"
+    code, output = explore(write(tmp_path, "pass", start=start, checks=EXACTLY_ONCE, count=1), "refuse")
+    assert code == 1 and "BROKEN  refused at DEL" in output and "failed to start" in output
 
 
 @pytest.mark.parametrize(("options", "arguments"), [("timeout=1", ""), ("", ", deadline=1")])
 def test_program_may_raise_the_timeout_of_its_call(options, arguments, tmp_path, explore):
     program = f"def main(client): client.call('shop.order', 1{arguments})"
     code, output = explore(write(tmp_path, PUSH, work=PROGRAM, more=program, options=options), "delay")
-    assert code == 0 and "which excused program" in output
+    assert code == 0 and ("which excused" if arguments else "was sent again") in output
 
 
 @pytest.mark.parametrize("kind", ["delay", "refuse"])
-def test_failed_start_is_not_a_bug(kind, tmp_path, explore):
+def test_instance_whose_start_the_fault_has_failed_is_restarted(kind, tmp_path, explore):
     file = write(
         tmp_path, "self.cache.get('k')", start="connect(socket_timeout=1).ping()", checks=EXACTLY_ONCE, count=1
     )
     code, output = explore(file, kind)
-    assert code == 0 and "tried 1 line" in output and re.search("missed .* PING .* failed to start.*Error", output)
+    assert code == 0 and "tried 2 lines" in output and "missed" not in output
 
 
-@pytest.mark.parametrize(
-    ("hosts", "expected_code", "phrases"),
-    [
-        ("one", 0, ["other runs proved nothing", "no stock", "give the server a second instance"]),
-        ("one, two", 1, ["BROKEN  custom", "failed to start", "another instance was running"]),
-    ],
-)
-def test_failed_start_does_not_hide_a_custom_check(hosts, expected_code, phrases, tmp_path, explore):
+@pytest.mark.parametrize("hosts", ["one", "one, two"])
+def test_failed_start_does_not_hide_a_custom_check(hosts, tmp_path, explore):
     start = "self.cache.set('seeded', 1, nx=True) and self.cache.rpush('stock', 1)"
     check = "assert not cache.get('seeded') or numbers('stock'), 'no stock'"
     code, output = explore(write(tmp_path, PUSH, start=start, hosts=hosts, check=check), "refuse")
-    assert code == expected_code and [phrase for phrase in phrases if phrase not in output] == []
+    assert code == 1 and "no stock" in output
 
 
 def test_error_that_a_start_drops_is_a_bug(tmp_path, explore):
@@ -524,7 +635,7 @@ def test_program_gets_no_refusal_and_its_own_timeout_is_not_a_bug(tmp_path, expl
     program = "def main(client): connect(socket_timeout=1).get('k'); client.call('shop.order', 1)"
     file = write(tmp_path, PUSH, work=PROGRAM, more=program, options="retries=1", check="assert numbers('log')")
     code, report = explore(file, "delay,refuse", "--json")
-    assert code == 0 and [(fault["fault"], fault["server"], "why" in fault) for fault in report["faults"]] == [
+    assert code == 0 and sorted((fault["fault"], fault["server"], "why" in fault) for fault in report["faults"]) == [
         ("delay", "job", True),
         ("delay", "shop", False),
         ("refuse", "shop", False),
@@ -585,7 +696,7 @@ def test_named_job_holds_and_each_kind_finds_its_bug(name, tmp_path, explore):
     check = "assert cache.smembers('out') == cache.smembers('seen') == {b'0', b'1', b'2'}"
     body, program = [parts["body"], "return number"], JOB.format(**parts)
     file = write(tmp_path, *body, work=PROGRAM, more=program, options="retries=2", hosts="one, two", check=check)
-    code, report = explore(file, "all", "--json")
+    code, report = explore(file, "", "--json")
     found = [fault.get("fault", "kill") for fault in report["kills"] + report["faults"] if fault["found"]]
     assert (code, found) == ((1, [kind]) if kind else (0, []))
     if not kind:
@@ -593,6 +704,7 @@ def test_named_job_holds_and_each_kind_finds_its_bug(name, tmp_path, explore):
             "kill-program",
             "delay",
             "refuse",
+            "lose-reply",
         }
         assert "notes" not in report and not any("why" in fault for fault in report["faults"])
 
@@ -610,7 +722,7 @@ def test_ticket_shop_holds_under_all_faults(tmp_path, explore):
     plant(None, tmp_path)
     code, report = explore(tmp_path / "quiet-day.yaml", "all", "--json")
     assert code == 0 and not report["missed"] and not any("why" in fault for fault in report["faults"])
-    assert {fault["fault"] for fault in report["faults"]} == {"kill-program", "delay", "refuse"}
+    assert {fault["fault"] for fault in report["faults"]} == {"kill-program", "delay", "refuse", "lose-reply"}
 
 
 @pytest.mark.parametrize("kind", BUGS_BY_FAULT)
@@ -622,17 +734,13 @@ def test_each_kind_finds_its_bug_in_the_ticket_shop(kind, tmp_path, explore):
     assert code == 1 and failure["function"] == bug.function and bug.symptom in failure["checks"][0]["why"]
 
 
-def test_pass_names_the_kinds_and_programs_that_it_has_not_tried(tmp_path, explore):
+def test_program_without_a_named_job_is_killed_only_on_request(tmp_path, explore):
     program = "def main(client): client.call('shop.order', 1); [connect().set('k', 1) for _ in range(22)]"
     file = write(tmp_path, "self.cache.set('k', 1)", work=PROGRAM, more=program)
     code, report = explore(file, "", "--json")
-    assert code == 0 and "faults" not in report
-    assert report["notes"] == [
-        "kinds of fault not tried: kill-program, delay, refuse; add --faults all",
-        "the program job wrote and got no kill",
-    ]
+    assert code == 0 and report["notes"] == ["the program job wrote and got no kill; --faults all kills it"]
     _, output = explore(file, "kill-program")
-    assert "with 21 program kills" in output and "made 22 writes at one place" in output
+    assert "with 21 program kills" in output and "only the first 20 writes and the last" in output
 
 
 def test_pass_names_a_kind_that_had_nothing_to_try(tmp_path, explore):

@@ -57,7 +57,7 @@ world:
   hosts: {edge: , one: }
   services: {SERVICE}
   env: {DATABASE_URL: "postgresql://db/shop"}
-  servers: {shop: {run: "shop.py:Shop", host: one}}
+  servers: {shop: {run: "shop.py:Shop", host: one, memory: durable}}
 programs: [{id: main, host: edge, run: "order.py:main"}]
 expect:
   finally: [{check: custom, run: "shop.py:check"}]
@@ -158,7 +158,7 @@ def test_sweep_finds_the_bug(style, load):
 
 
 @styles("to_thread", "store", "sql function", "anyio")
-def test_scenario_finds_the_bug_or_says_that_it_cannot(style, tmp_path, capsys):
+def test_scenario_finds_the_bug(style, tmp_path, capsys):
     is_postgres = STYLES[style][0] == "postgres"
     service = (
         'db: {url: "postgresql://db/shop", setup: "shop.py:migrate"}'
@@ -166,15 +166,13 @@ def test_scenario_finds_the_bug_or_says_that_it_cannot(style, tmp_path, capsys):
         else 'cache: {url: "redis://cache"}'
     )
     (tmp_path / "shop.py").write_text(source(style))
-    (tmp_path / "order.py").write_text("def main(client):\n    client.call('shop.place', {})\n")
+    calls = "client.call('shop.place', {})\n    assert client.call('shop.published', {}, returns=bool)"
+    (tmp_path / "order.py").write_text(f"def main(client):\n    {calls}\n")
     (tmp_path / "shop.yaml").write_text(SCENARIO.replace("SERVICE", service))
     main(["simulate", str(tmp_path / "shop.yaml"), "--explore", "--jobs", "1", "--json"])
     report = json.loads(capsys.readouterr().out)
-    if style == "store":
-        assert report["unreachable"] == ["writes to the store"]
-    else:
-        [failed] = [kill for kill in report["kills"] if kill["verdict"] != "holds"]
-        assert "'claimed'" in cited_lines(" ".join([failed["line"], *failed["callers"]]), tmp_path)[-1]
+    [failed] = [kill for kill in report["kills"] if kill["verdict"] != "holds"]
+    assert "'claimed'" in cited_lines(" ".join([failed["line"], *failed["callers"]]), tmp_path)[-1]
 
 
 @styles("to_thread", "sql function", "sql function and commit")

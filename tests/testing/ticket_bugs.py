@@ -57,7 +57,7 @@ _ORDER = '{"id": "ann", "seats": 2}'
 COMMANDS = {
     "Plain test": "pytest test_tickets.py::test_a_day_and_a_night",
     "Scenario": "palm simulate bad-day.yaml",
-    "`palm simulate --explore`": "palm simulate quiet-day.yaml --explore --faults all",
+    "`palm simulate --explore`": "palm simulate quiet-day.yaml --explore",
     "Model": "pytest test_tickets.py::TestModel --hypothesis-seed=0",
     "`explore`": "pytest test_tickets.py::test_a_fault_at_any_step",
     "`PalmMachine`": "pytest test_tickets.py::test_any_sequence_of_faults --hypothesis-seed=0",

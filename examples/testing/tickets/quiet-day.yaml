@@ -1,4 +1,4 @@
-# What this proves: with --explore --faults all, the ticket shop's books balance after a fault at any line.
+# What this proves: with --explore, the ticket shop's books balance after a fault at any line.
 palm: scenario/1
 name: quiet-day
 about: Each seat is sold, charged and paid out once.

@@ -1,7 +1,7 @@
 """Four ways to test the ticket shop, which need PostgreSQL's programs. For the others, run in this folder:
 
 palm simulate bad-day.yaml
-palm simulate quiet-day.yaml --explore --faults all
+palm simulate quiet-day.yaml --explore
 palm check tickets.py --setup ticket_fixtures:prepare --only-required --call order '{"id": "ann", "seats": 2}'
 """
 

@@ -14,8 +14,8 @@ from palm.cli.output import print_notice
 from palm.cli.output_files import check_not_an_input
 from palm.cli.parser import CommandParser
 from palm.errors import HarnessError, ScenarioError, did_you_mean
-from palm.lab.faults.kinds import DEFAULT_KINDS, FaultKind
 from palm.net.system.machine import cores
+from palm.search.faults import SCENARIO_FAULTS
 
 if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
@@ -52,8 +52,8 @@ def add_arguments(parser: CommandParser) -> None:
         "--faults",
         type=_fault_kinds,
         metavar="KINDS",
-        help="faults for --explore to try, separated by commas: kill, delay, refuse and kill-program, or all "
-        "(default: kill)",
+        help="faults for --explore to try, separated by commas: kill, kill-program, delay, refuse and lose-reply, or "
+        "all (default: all, but kill only the programs that run a named job)",
     )
     parser.add_argument("--keep-going", action="store_true", help="continue after a run fails a check")
     parser.add_argument(
@@ -139,7 +139,7 @@ def run(args: argparse.Namespace) -> int:
         if args.explore:
             from palm.cli.simulate.explore import explore
 
-            jobs, kinds = args.jobs or cores(), args.faults or DEFAULT_KINDS
+            jobs, kinds = args.jobs or cores(), args.faults
             return explore(scenarios, tasks, kinds=kinds, jobs=jobs, keep_going=args.keep_going, json_output=args.json)
         if args.guard:
             from palm.cli.simulate.guard import check_determinism
@@ -217,14 +217,14 @@ def _write_frame(trace: IO[str], task: SweepTask, line: str) -> None:
     trace.write(json.dumps(json.loads(line) | {"scenario": task.path, "seed": task.seed}) + "\n")
 
 
-def _fault_kinds(text: str) -> tuple[FaultKind, ...]:
-    known = [kind.value for kind in FaultKind]
+def _fault_kinds(text: str) -> tuple[str, ...]:
+    known = SCENARIO_FAULTS
     names = [name.strip() for name in text.split(",")]
     for name in names:
         if name not in (*known, "all"):
             hint = did_you_mean(name, [*known, "all"])
             raise argparse.ArgumentTypeError(f"{name!r:.100} is not one of {', '.join(known)} or all{hint}")
-    return tuple(kind for kind in FaultKind if kind.value in names or "all" in names)
+    return tuple(kind for kind in known if kind in names or "all" in names)
 
 
 def _scale(text: str) -> float:

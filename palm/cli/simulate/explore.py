@@ -5,33 +5,32 @@ from __future__ import annotations
 import json
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from textwrap import indent
 from typing import Any
 
 from palm.cli.output import print_text
-from palm.cli.simulate.explore_search import FaultSearch
-from palm.cli.simulate.explore_titles import NOUNS, describe_line, describe_location, title_of, why_untried
+from palm.cli.simulate.explore_search import FaultSearch, describe_line, describe_location, title_of, why_untried
 from palm.cli.simulate.shrink import display_path, save_random_faults
 from palm.cli.simulate.sweep import worst_exit_code
 from palm.cli.simulate.verdict import as_json, print_checks, print_notes, print_result, print_warning
 from palm.lab.faults.excuses import FailedMessage
-from palm.lab.faults.kinds import DEFAULT_KINDS, FaultKind
-from palm.lab.faults.plan import MAX_PROGRAM_KILLS
-from palm.lab.faults.runs import Outcome, account_of, trace_without_fault
-from palm.lab.kill_search import plan_kills
+from palm.lab.faults.runs import Outcome
+from palm.lab.faults.step import Fault, noun_of
 from palm.lab.sweep import SweepTask
-from palm.lab.write_log import Location
 from palm.scenario.checks.verdict import MAX_EXAMPLES, Verdict
 from palm.scenario.scenario import Scenario
+from palm.search.faults import SCENARIO_FAULTS
+from palm.search.planner import MAX_CLIENT_KILLS
 
 _VERDICTS = {verdict.exit_code: verdict for verdict in Verdict}
 _NOTHING_TO_TRY = {
-    FaultKind.KILL: "no server made a lasting write or sent anything",
-    FaultKind.KILL_PROGRAM: "no program made a lasting write or sent anything",
-    FaultKind.DELAY: "no server or program made a write or a request",
-    FaultKind.REFUSE: "no server made a request to a service",
+    "kill": "no server made a lasting write or sent anything",
+    "kill-program": "no program made a lasting write or sent anything",
+    "delay": "no server or program made a write or a request",
+    "refuse": "no server made a request to a service",
+    "lose-reply": "no server made a request or a call",
 }
 
 
@@ -42,13 +41,12 @@ def explore(
     jobs: int,
     keep_going: bool,
     json_output: bool,
-    kinds: tuple[FaultKind, ...] = DEFAULT_KINDS,
+    kinds: Collection[str] | None = None,
 ) -> int:
     """Explore each scenario and seed, and return the worst exit code."""
     codes = []
     for task in tasks:
-        search = FaultSearch(task, plan_kills(scenarios[task.path], task.seed), kinds)
-        search.choose_faults(scenarios[task.path])
+        search = FaultSearch(task, scenarios[task.path], kinds)
         search.run(jobs, keep_going=keep_going, quiet=json_output)
         if json_output:
             print(json.dumps(_as_json(search)), flush=True)
@@ -62,13 +60,12 @@ def explore(
 
 def _show(search: FaultSearch) -> None:
     task, baseline = search.task, search.plan.baseline
-    is_default = search.kinds == DEFAULT_KINDS
     if baseline.verdict is Verdict.BROKEN:
         print_result(baseline, task.path)
         save_random_faults(task.path, baseline)
-        print_notes([f"no {'kill' if is_default else 'fault'} was tried, because the scenario fails as it is written"])
+        print_notes(["no fault was tried, because the scenario fails as it is written"])
         return
-    option = "" if is_default else f" --faults {','.join(kind.value for kind in search.kinds)}"
+    option = f" --faults {','.join(search.kinds)}" if search.kinds else ""
     print_text(f"palm simulate {shlex.quote(task.path)} --seed {task.seed} --explore{option}")
     if baseline.verdict is Verdict.INCONCLUSIVE:
         print_checks(baseline.verdict, "as it is written", baseline.checks)
@@ -78,26 +75,27 @@ def _show(search: FaultSearch) -> None:
         print_checks(verdict, title, baseline.checks if verdict is Verdict.HOLDS else ())
     else:
         print_text(f"FAILED  {title}")
-    for kind, location, reason in search.missed:
-        fault = f"{NOUNS[kind]} {'after' if kind.is_kill else 'of'} {describe_location(location)}"
-        print_text(f"missed  the {fault} {'did not happen' if kind.is_kill else 'was not tested'}: {reason}")
+    if search.why_blind and not search.failures:
+        print_text(f"blind   {search.why_blind}")
+    for outcome in search.missed:
+        fault = f"{noun_of(outcome.fault.kind)} of {describe_location(outcome.fault)}"
+        print_text(f"missed  the {fault} was not tested: {why_untried(outcome)}")
     print_warning(baseline.total_failure)
     print_notes(_notes(search))
 
 
 def _show_outcomes(search: FaultSearch) -> None:
-    without_fault = trace_without_fault(search.failures[0]) if search.failures else None
     for outcome in search.outcomes:
         file = search.files.get(outcome.fault)
         is_inconclusive = outcome.is_tried and outcome.exit_code == Verdict.INCONCLUSIVE.exit_code
         if file is None and not is_inconclusive:
             continue
-        is_repeat = outcome.fault.kind is FaultKind.KILL and outcome.broken == search.always_broken
+        is_repeat = outcome.fault.kind == "kill" and outcome.broken == search.always_broken
         if file is not None and is_repeat and outcome is not search.failures[0]:
             print_text(f"also    {title_of(outcome)}")
         else:
             _show_checks(outcome)
-            if file is not None and without_fault is not None and (account := account_of(outcome, without_fault)):
+            if file is not None and (account := search.trials.account_of(outcome, search.plan.tracing.timeline)):
                 print_text(f"\n{indent(account, '  ')}\n")
         print_text(f"step    {outcome.fault.step}")
         if file is not None:
@@ -109,50 +107,46 @@ def _show_checks(outcome: Outcome) -> None:
     if (result := outcome.result) is None:
         print_text(f"FAILED  {title_of(outcome)}\n  {outcome.error}")
     else:
-        checks = [check for check in result.checks if check.verdict is not Verdict.HOLDS]
-        print_checks(result.verdict, title_of(outcome), [check for check in checks if check not in outcome.excused])
+        print_checks(result.verdict, title_of(outcome), outcome.not_holding)
         print_notes(result.notes)
     print_notes(_advice(outcome))
-    for depth, line in enumerate(reversed(outcome.fault.location.place.callers) if outcome.has_happened else ()):
+    for depth, line in enumerate(reversed(outcome.fault.place.callers) if outcome.has_happened else ()):
         print_text(f"{'from' if depth else 'line'}    {describe_line(line)}: {line.text}")
 
 
 def _advice(outcome: Outcome) -> list[str]:
     if not outcome.broken or not outcome.has_happened:
         return []
-    if outcome.fault.kind is FaultKind.KILL_PROGRAM:
+    if outcome.fault.kind == "kill-program":
         restart = "a killed program starts again from its first line"
-        return [
-            f"{restart}; if this one only drives the test and cannot be repeated, leave kill-program out of --faults"
-        ]
-    if outcome.has_failed_start:
-        remedy = "they must allow for an instance that is down, or its start must retry the request"
-        return [f"another instance was running, so your own checks count: unless this is a bug, {remedy}"]
-    noun, advice = NOUNS[outcome.fault.kind], []
+        return [f"{restart}; if this one cannot be repeated, leave kill-program out of --faults"]
+    noun, advice, checks = noun_of(outcome.fault.kind), [], {target.check for target in outcome.broken}
+    if outcome.resent:
+        advice.append(f"the {noun} failed {_list_messages(outcome.resent)}, so it was sent again with the same id")
     if outcome.failed:
-        advice += [f"the {noun} failed {_list_messages(outcome.failed)}", *_advice_on_passed_error(outcome)]
-    if outcome.unexplained and any(target.check != "custom" for target in outcome.broken):
+        advice.append(f"the {noun} failed {_list_messages(outcome.failed)}")
+    if outcome.fault.only_checks is not None:
+        advice.append(
+            "this check passes if the message fails before its first write, so it allows for failures, but this one "
+            "has left something behind: undo that, give the function `retries`, or let the check accept it"
+        )
+    elif outcome.failed and (outcome.result is None or not checks.isdisjoint(("custom", "program"))):
+        advice.append(
+            "an application error and an `at_most_once` message are not sent again: unless this is a bug, your check "
+            "or program must allow for the messages that failed"
+        )
+    if outcome.fault.kind == "lose-reply":
+        advice.append("the request was executed, although its caller got an error or a timeout")
+    if outcome.failed and "results" in checks:
+        advice.append(
+            "`results` may lack only what those messages return without the fault: "
+            "if a result depends on earlier messages, as a counter does, use a custom check"
+        )
+    if outcome.unexplained and checks != {"custom"}:
         advice.append(f"the {noun} does not directly explain the failure of {_list_messages(outcome.unexplained)}")
         advice.append(
             "if such errors are expected, for example until a lock expires, give the function `retries` or a longer "
             "wait, or use only a custom check that allows for them"
-        )
-    return advice
-
-
-def _advice_on_passed_error(outcome: Outcome) -> list[str]:
-    advice, checks = [], {target.check for target in outcome.broken}
-    if outcome.has_failed_own_check:
-        advice.append(
-            "a correct server may pass such an error on, but your own checks are never excused: unless this is a bug, "
-            "the check must allow for the messages that failed, or the function needs `retries`"
-        )
-    if "program" in checks:
-        advice.append("a program is excused only if it raises that call's error unchanged, not an exception of its own")
-    if "results" in checks:
-        advice.append(
-            "`results` may lack only what those messages return without the fault: "
-            "if a result depends on earlier messages, as a counter does, use a custom check"
         )
     return advice
 
@@ -164,34 +158,34 @@ def _list_messages(messages: Sequence[FailedMessage]) -> str:
 
 
 def _summary(search: FaultSearch) -> str:
-    if not (search.faults or search.missed):
-        reasons = " and ".join(_NOTHING_TO_TRY[kind] for kind in search.kinds)
-        if len(search.kinds) > 1 and FaultKind.DELAY in search.kinds:  # its reason includes the others
-            reasons = _NOTHING_TO_TRY[FaultKind.DELAY]
-        return f"nothing to try, because {reasons} that `intercept` can reach"
-    kinds = [kind for kind in search.kinds if search.tried_of(kind)] or search.kinds[:1]
-    *others, last = (_counted(len(search.tried_of(kind)), NOUNS[kind]) for kind in kinds)
+    if not search.plan.faults:
+        kinds = ["delay"] if not search.kinds or "delay" in search.kinds else search.kinds  # this includes the others
+        return f"nothing to try, because {' and '.join(_NOTHING_TO_TRY[kind] for kind in kinds)}"
+    kinds = [kind for kind in SCENARIO_FAULTS if search.tried_of(kind)] or [search.plan.faults[0].kind]
+    *others, last = (_counted(len(search.tried_of(kind)), noun_of(kind)) for kind in kinds)
     faults = f"{', '.join(others)} and {last}" if others else last
     summary = f"tried {_counted(_count_lines(search.tried), 'line')} with {faults}"
     if search.failures:
         summary += f", of which {len(search.failures)} failed"
+    if resent := [outcome for outcome in search.tried if outcome.resent]:
+        summary += f"; in {_counted(len(resent), 'run')} a failed message was sent again"
     if excused := [outcome for outcome in search.tried if outcome.excused and not outcome.broken]:
         checks = ", ".join(dict.fromkeys(check.check for outcome in excused for check in outcome.excused))
         summary += f"; in {_counted(len(excused), 'run')} the fault reached the caller, which excused {checks}"
     if void := [outcome for outcome in search.outcomes if outcome.why_void]:
         summary += f"; {_counted(len(void), 'other run')} proved nothing"
-    if len(search.outcomes) < len(search.faults) or len(search.files) < len(search.failures):
+    if not search.is_complete or len(search.files) < len(search.failures):
         summary += "; use --keep-going for the others"
     return summary
 
 
 def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
+    plural = noun.removesuffix("y") + "ies" if noun.endswith("ly") else f"{noun}s"
+    return f"{count} {noun if count == 1 else plural}"
 
 
 def _count_lines(outcomes: list[Outcome]) -> int:
-    locations = [outcome.fault.location for outcome in outcomes]
-    return len({location.place.callers[-1:] or location for location in locations})
+    return len({outcome.fault.place.callers[-1:] or outcome.fault.aim.place for outcome in outcomes})
 
 
 def _notes(search: FaultSearch) -> list[str]:
@@ -201,8 +195,6 @@ def _notes(search: FaultSearch) -> list[str]:
         passing_notes = () if outcome.result is None or outcome.exit_code else outcome.result.notes
         notes += [f"{title_of(outcome)}: {note}" for note in passing_notes if note not in seen]
         seen.update(passing_notes)
-    if search.plan.unreachable:
-        notes.append(f"not tried, because `intercept` cannot reach them: {', '.join(search.plan.unreachable)}")
     if search.always_broken:
         checks = ", ".join(map(str, search.always_broken))
         notes.append(f"every kill breaks the same check ({checks}): it may allow no crash at all")
@@ -212,66 +204,50 @@ def _notes(search: FaultSearch) -> list[str]:
 
 
 def _notes_on_untried(search: FaultSearch) -> list[str]:
-    notes = []
-    if left_out := [kind.value for kind in FaultKind if kind not in search.kinds]:
-        notes.append(f"kinds of fault not tried: {', '.join(left_out)}; add --faults all")
-    planned = {fault.kind for fault in search.faults} | {missed.kind for missed in search.unplanned}
-    for kind in search.kinds if planned else ():  # otherwise the summary says it
+    notes, planned = [], {fault.kind for fault in search.plan.faults}
+    if search.kinds and (left_out := [kind for kind in SCENARIO_FAULTS if kind not in search.kinds]):
+        notes.append(f"kinds of fault not tried: {', '.join(left_out)}")
+    for kind in search.kinds or () if planned else ():  # otherwise the summary says it
         if kind not in planned:
-            notes.append(f"{kind.value} was not tried, because {_NOTHING_TO_TRY[kind]} that `intercept` can reach")
-    kills = Counter(outcome.fault.location.server for outcome in search.tried_of(FaultKind.KILL_PROGRAM))
-    writes = search.plan.log.program_writes
-    at_location = Counter(write.location for write in writes if write.has_changes)
-    for program in dict.fromkeys(write.location.server for write in writes):
-        most = max((count for location, count in at_location.items() if location.server == program), default=0)
-        if not kills[program]:
-            notes.append(f"the program {program} wrote and got no kill")
-        elif most > MAX_PROGRAM_KILLS + 1:
-            limit = f"only the first {MAX_PROGRAM_KILLS} and the last are sure of a kill"
-            notes.append(f"the program {program} made {most} writes at one place, of which {limit}")
+            notes.append(f"{kind} was not tried, because {_NOTHING_TO_TRY[kind]}")
+    notes += [f"the program {program} wrote and got no kill; --faults all kills it" for program in search.plan.spared]
+    kills = Counter((one.fault.server, one.fault.aim) for one in search.tried_of("kill-program"))
+    for program in dict.fromkeys(program for (program, _), count in kills.items() if count > MAX_CLIENT_KILLS):
+        notes.append(f"at one place in {program}, only the first {MAX_CLIENT_KILLS} writes and the last got a kill")
     return notes
 
 
 def _as_json(search: FaultSearch) -> dict[str, Any]:
     verdict, notes = _VERDICTS.get(search.exit_code), _notes(search)
-    kills = [outcome for outcome in search.outcomes if outcome.fault.kind is FaultKind.KILL]
-    missed_kills = [missed for missed in search.missed if missed.kind is FaultKind.KILL]
+    kills = [outcome for outcome in search.outcomes if outcome.fault.kind == "kill"]
+    missed_kills = [outcome for outcome in search.missed if outcome.fault.kind == "kill"]
     return {
         **as_json(search.plan.baseline),
         "verdict": "failed" if verdict is None else verdict.value,
         **({"notes": notes} if notes else {}),
-        "lines": _count_lines(search.tried_of(FaultKind.KILL)),
+        **({"blind": search.why_blind} if search.why_blind else {}),
+        "lines": _count_lines(search.tried_of("kill")),
         "kills": [_outcome_as_json(outcome, search.files.get(outcome.fault)) for outcome in kills],
-        "missed": [_location_as_json(location) | {"why": reason} for _, location, reason in missed_kills],
-        "unreachable": search.plan.unreachable,
-        **({} if search.kinds == DEFAULT_KINDS else {"faults": _other_faults_as_json(search)}),
+        "missed": [_location_as_json(outcome.fault) | {"why": why_untried(outcome)} for outcome in missed_kills],
+        "unreachable": [spot.text for spot in search.plan.blind_spots],
+        "faults": [_other_fault_as_json(one, search) for one in search.outcomes if one.fault.kind != "kill"],
     }
 
 
-def _other_faults_as_json(search: FaultSearch) -> list[dict[str, Any]]:
-    faults: list[dict[str, Any]] = [
-        {
-            "fault": outcome.fault.kind.value,
-            **_outcome_as_json(outcome, search.files.get(outcome.fault)),
-            "excused": [check.check for check in outcome.excused],
-            "failed_messages": [failed._asdict() for failed in outcome.failed],
-            **({} if outcome.is_tried else {"why": why_untried(outcome)}),
-            **({"verdict": Verdict.INCONCLUSIVE.value} if outcome.why_void else {}),
-        }
-        for outcome in search.outcomes
-        if outcome.fault.kind is not FaultKind.KILL
-    ]
-    no_run: dict[str, Any] = {"step": None, "happened": False, "found": None, "verdict": None}
-    no_run |= {"excused": [], "failed_messages": []}
-    for kind, location, reason in search.unplanned:
-        if kind is not FaultKind.KILL:
-            faults.append({"fault": kind.value, **_location_as_json(location), **no_run, "why": reason})
-    return faults
+def _other_fault_as_json(outcome: Outcome, search: FaultSearch) -> dict[str, Any]:
+    return {
+        "fault": outcome.fault.kind,
+        **_outcome_as_json(outcome, search.files.get(outcome.fault)),
+        "excused": [check.check for check in outcome.excused],
+        "failed_messages": [failed._asdict() for failed in (*outcome.resent, *outcome.failed)],
+        **({} if outcome.is_tried else {"why": why_untried(outcome)}),
+        **({"verdict": Verdict.INCONCLUSIVE.value} if outcome.why_void else {}),
+    }
 
 
 def _outcome_as_json(outcome: Outcome, file: Path | None) -> dict[str, Any]:
     return {
-        **_location_as_json(outcome.fault.location),
+        **_location_as_json(outcome.fault),
         "step": outcome.fault.step,
         "happened": outcome.has_happened,
         "found": None if file is None else str(file),
@@ -279,12 +255,12 @@ def _outcome_as_json(outcome: Outcome, file: Path | None) -> dict[str, Any]:
     }
 
 
-def _location_as_json(location: Location) -> dict[str, Any]:
-    lines = [describe_line(line) for line in reversed(location.place.callers)]
+def _location_as_json(fault: Fault) -> dict[str, Any]:
+    lines = [describe_line(line) for line in reversed(fault.place.callers)]
     return {
         "line": lines[0] if lines else None,
         "callers": lines[1:],
-        "server": location.server,
-        "function": location.function or None,
-        "effect": location.operation,
+        "server": fault.server,
+        "function": fault.function or None,
+        "effect": fault.operation,
     }

@@ -1,105 +1,116 @@
-"""Chooses the operations that get a delay or a refusal, and the writes after which a program is killed."""
+"""Runs a scenario as it is written, and turns the faults that `palm.search.planner` plans for that run into steps."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import count
 from typing import NamedTuple
 
-from palm.lab.faults.kinds import FaultKind
-from palm.lab.faults.step import Aim, Fault, faults_at
-from palm.lab.kill_search import choose_writes, why_missed
-from palm.lab.write_log import Location, Write, WriteLog
+from palm.lab.faults.step import Fault, operation_of
+from palm.scenario.actions.services import is_counted
+from palm.scenario.checks.verdict import Verdict
+from palm.scenario.run.simulation import Result, run
+from palm.scenario.run.tracing import Tracing
 from palm.scenario.scenario import Scenario
+from palm.search.blind_spots import UNSEEN_WRITES, BlindSpot
+from palm.search.planner import Planned, plan_faults
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.timeline.model import Step
 
-DELAYED_MESSAGES = 3
-"""How many messages are delayed at each place. A later message can repair the damage of the first one's delay."""
-MAX_PROGRAM_KILLS = 20
-"""How many of a program's first writes at one place get a kill. A named job makes all its commits at one place, and
-what a restart finds differs after each, but a stream never stops making them.
+RECOVERY_S = 300
+"""How long a step keeps the run going after its fault, if the clock allows. Locks and leases that were left behind must
+have time to expire, but a scenario with a limit of a day must not run that long for each fault.
 """
 
 
-class Missed(NamedTuple):
-    """A place at which no step can inject a kind of fault."""
+class Usual(NamedTuple):
+    """What a run with a fault needs to know about the run without one.
 
-    kind: FaultKind
-    location: Location
-    reason: str
+    Attributes:
+        results: The results of each message, by its job and sequence number. A generator may have any number.
+        longest_ns: The duration of the longest function.
+        job_programs: The programs that run a named job, and so can start again from their first line.
+        starts: How often each program has started.
+    """
 
-
-def plan_faults(scenario: Scenario, log: WriteLog, kinds: Collection[FaultKind]) -> tuple[list[Fault], list[Missed]]:
-    """Return the faults of these kinds, other than the kills of servers, and the places that get none."""
-    # A program that raises is not restarted, so a refusal would fail every program that does not retry.
-    refusable = [write for write in log.operations if write.is_request and not write.is_in_program]
-    choices: dict[FaultKind, tuple[list[Write], Callable[[Sequence[Write]], Collection[Write]]]] = {
-        FaultKind.KILL_PROGRAM: (log.program_writes, _choose_program_kills),
-        FaultKind.DELAY: (log.operations, _choose_delays),
-        FaultKind.REFUSE: (refusable, _choose_refusals),
-    }
-    faults, missed = [], []
-    for kind, (writes, choose) in choices.items():
-        if kind not in kinds:
-            continue
-        reachable = [write for write in writes if _is_reachable(write, kind, scenario)]
-        chosen = choose(reachable)
-        faults += faults_at([_aim_at(write, kind, log) for write in reachable if write in chosen], kind, scenario)
-        planned = {write.location for write in chosen}
-        reasons = {write.location: why_missed(write, kind) for write in writes if write.location not in planned}
-        missed += [Missed(kind, location, reason) for location, reason in reasons.items()]
-    return faults, missed
+    results: dict[tuple[str, int], list[bytes]]
+    longest_ns: int
+    job_programs: frozenset[str]
+    starts: dict[str, int]
 
 
-def _is_reachable(write: Write, kind: FaultKind, scenario: Scenario) -> bool:
-    position, at_ns = (write.position, write.at_ns) if kind.is_kill else (write.start, write.began_ns)
-    return bool(position) and at_ns <= scenario.clock.faults_until_ns
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The result of a scenario as it is written, and the faults to try. There are none if it breaks without them.
+
+    Attributes:
+        blind_spots: The effects that can get no fault.
+        spared: The programs that write and get no kill.
+    """
+
+    baseline: Result
+    tracing: Tracing
+    usual: Usual
+    faults: list[Fault]
+    blind_spots: list[BlindSpot]
+    spared: list[str]
 
 
-def _aim_at(write: Write, kind: FaultKind, log: WriteLog) -> Aim:
-    if kind.is_kill:
-        return Aim(write.location, log.nth(write), write.at_ns)
-    return Aim(write.location, log.nth_begun(write, only_requests=kind is FaultKind.REFUSE), write.began_ns)
+def plan_search(scenario: Scenario, seed: int, kinds: Collection[str] | None = None) -> Plan:
+    """Plan the faults of these kinds. None stands for all kinds, but kills only the programs that run a named job."""
+    baseline = run(scenario, seed, tracing=(tracing := Tracing(is_whole=True)))
+    if changed_later := tracing.file_reads.missed_names:
+        baseline = run(scenario, seed, tracing=(tracing := Tracing(is_whole=True, changing_files=changed_later)))
+    programs = {program.id for program in scenario.programs}
+    steps = [
+        step for step in tracing.timeline.steps if step.server in programs or step.server in scenario.world.servers
+    ]
+    planned = [] if baseline.verdict is Verdict.BROKEN else plan_faults(steps, lambda step: step.server in programs)
+    taken = {step.id for step in scenario.script}
+    faults, spared = [], []
+    for fault in planned:
+        is_program_kill = fault.fault == "kill" and fault.step.server in programs
+        kind = "kill-program" if is_program_kill else fault.fault
+        is_wanted = kind in kinds if kinds else not is_program_kill or fault.step.server in tracing.job_programs
+        if not is_wanted:
+            spared += [fault.step.server] * is_program_kill
+        elif operation_of(fault.step) and not (fault.fault == "kill" and fault.step in tracing.last_replicas):
+            taken.add(id := next(id for number in count(1) if (id := f"{kind}-{number}") not in taken))
+            faults.append(_as_step(fault, id, kind, steps, scenario))
+    foreign = [name for name, server in scenario.world.servers.items() if server.run.command]
+    text = "the server {} is not written in Python, so its own writes and requests got no faults"
+    spots = [*baseline.blind_spots, *(BlindSpot(UNSEEN_WRITES, text.format(name)) for name in foreign)]
+    return Plan(baseline, tracing, _usual(baseline, tracing), faults, spots, list(dict.fromkeys(spared)))
 
 
-def _choose_program_kills(writes: Sequence[Write]) -> set[Write]:
-    chosen = set(choose_writes(writes))
-    for at_location in _by_location(writes):
-        changes = [write for write in at_location if write.has_changes]
-        chosen.update(changes[:MAX_PROGRAM_KILLS], changes[-1:])
-    return chosen
+def _as_step(planned: Planned, id: str, kind: str, steps: Sequence[Step], scenario: Scenario) -> Fault:
+    target, operation = planned.step, operation_of(planned.step)
+    if planned.phase == "after":
+        at_ns, earlier = target.done_ns, [step for step in steps if 0 < step.done_index <= target.done_index]
+    else:
+        at_ns, earlier = target.at_ns, [step for step in steps if step.index <= target.index]
+    nth = sum(step.server == target.server and is_counted(step, operation, planned.fault) for step in earlier)
+    at_s = at_ns // NANOSECONDS
+    fits = (at_s + RECOVERY_S) * NANOSECONDS < scenario.clock.faults_until_ns
+    return Fault(
+        id=id,
+        kind=kind,
+        aim=planned.aim,
+        server=target.server,
+        operation=operation,
+        nth=nth,
+        at_s=at_s,
+        for_s=at_s + RECOVERY_S if fits else None,
+        resend=planned.fault != "kill",
+    )
 
 
-def _choose_delays(writes: Sequence[Write]) -> set[Write]:
-    chosen: set[Write] = set()
-    for at_location in _by_location(writes):
-        by_message: defaultdict[object, list[Write]] = defaultdict(list)
-        for write in at_location:
-            if write.subject is not None:
-                by_message[write.subject].append(write)
-            elif write.has_changes:  # in a program or a polling thread, each pass that finds work is like a message
-                by_message[write].append(write)
-        chosen.update(map(_most_telling, list(by_message.values())[:DELAYED_MESSAGES]))
-        if not any(write.has_changes for write in chosen.intersection(at_location)):
-            chosen.add(_most_telling(at_location))
-    return chosen
-
-
-def _choose_refusals(writes: Sequence[Write]) -> set[Write]:
-    chosen = set()
-    for at_location in _by_location(writes):
-        # A refusal may end an instance that is starting, and the run then shows nothing.
-        while_serving = [write for write in at_location if not write.is_in_start]
-        chosen.add(_most_telling(while_serving or at_location))
-    return chosen
-
-
-def _most_telling(writes: Sequence[Write]) -> Write:
-    """Return the first operation that changed or found something, or else the first."""
-    return next((write for write in writes if write.has_changes), writes[0])
-
-
-def _by_location(writes: Iterable[Write]) -> Iterable[list[Write]]:
-    groups = defaultdict(list)
-    for write in writes:
-        groups[write.location].append(write)
-    return groups.values()
+def _usual(baseline: Result, tracing: Tracing) -> Usual:
+    results: dict[tuple[str, int], list[bytes]] = {}
+    for job, items in baseline.history.received.items():
+        for item in items:
+            if item.result is not None:
+                results.setdefault((job, item.sequence), []).append(item.result)
+    starts = {name: end.starts for name, end in baseline.history.programs.items()}
+    return Usual(results, tracing.timeline.longest_function_ns, frozenset(tracing.job_programs), starts)

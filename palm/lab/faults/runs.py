@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
+from uuid import UUID, uuid4
 
-from palm import errors
-from palm.core.text.printable import one_line
-from palm.lab.faults.excuses import Excuses, FailedMessage, UsualResults, has_given_up
-from palm.lab.faults.kinds import FaultKind
-from palm.lab.faults.step import Fault, Witness
-from palm.lab.faults.tracing import Trace
+from palm.lab.faults.excuses import Excuses, FailedMessage, as_messages
+from palm.lab.faults.plan import Usual
+from palm.lab.faults.step import Fault, with_only_checks
 from palm.lab.shrink.candidates import Target, failed_targets
 from palm.lab.shrink.saving import write_found
 from palm.lab.sweep import HARNESS_FAILED, SweepTask
+from palm.scenario import document
 from palm.scenario.checks.evaluate import worst_verdict
 from palm.scenario.checks.verdict import CheckResult, Verdict
-from palm.scenario.run.simulation import Result, RunFailed, try_run
-from palm.scenario.scenario import Scenario, parse
+from palm.scenario.expectations import Custom
+from palm.scenario.run.resending import MessageKey
+from palm.scenario.run.simulation import SETTLE_NS, Result, RunFailed, try_run
+from palm.scenario.run.tracing import Tracing
+from palm.scenario.scenario import Scenario, load, parse
 from palm.sim.history import History
-from palm.sim.timeline.expected_errors import FaultSpan, is_timeout
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.places import function_place_of
 from palm.sim.timeline.explain import explain
 from palm.sim.timeline.model import Timeline
 
 _NEVER = 10**9
+_OWN_CHECKS = ("custom", "program")
+_tolerant: dict[tuple[UUID, frozenset[MessageKey]], tuple[list[Target], tuple[int, ...]]] = {}
+"""The results of `_checks_that_allow_failure`. They outlive the copy of `Trials` that a worker process gets."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,10 +40,10 @@ class Outcome:
     Attributes:
         result: The run's result. Its verdict leaves out the excused checks.
         broken: The checks that the run has broken, and that are not excused.
-        excused: The checks that do not hold only because `failed` have no results.
-        failed: The messages that ended with an error which the fault explains.
+        excused: The checks that do not hold only because the fault has failed or held up messages.
+        resent: The messages that the fault has failed, and that were sent again.
+        failed: The other messages that it has failed.
         unexplained: The other messages of the load that failed after the fault.
-        has_failed_start: Whether the fault has kept an instance from starting, while another one has served.
         why_void: Why the run shows nothing although the fault has happened, or "".
     """
 
@@ -47,10 +54,11 @@ class Outcome:
     error: str
     broken: list[Target]
     trace_hash: str
+    simulated_s: float
     excused: tuple[CheckResult, ...] = ()
+    resent: tuple[FailedMessage, ...] = ()
     failed: tuple[FailedMessage, ...] = ()
     unexplained: tuple[FailedMessage, ...] = ()
-    has_failed_start: bool = False
     why_void: str = ""
 
     @property
@@ -61,19 +69,146 @@ class Outcome:
     def is_tried(self) -> bool:
         return self.has_happened and not self.why_void
 
+    def excusing(self, checks: Collection[CheckResult]) -> Outcome:
+        if self.result is None:
+            return self
+        excused = (*self.excused, *(check for check in checks if check not in self.excused))
+        others = [check for check in self.result.checks if check not in excused]
+        broken = [Target(check.check, check.subject) for check in others if check.verdict is Verdict.BROKEN]
+        return replace(self, result=replace(self.result, verdict=worst_verdict(others)), broken=broken, excused=excused)
+
     @property
-    def has_failed_own_check(self) -> bool:
-        """Whether a custom check or a program has failed, or a check has raised."""
-        return self.result is None or any(target.check in ("custom", "program") for target in self.broken)
+    def not_holding(self) -> list[CheckResult]:
+        checks = () if self.result is None else self.result.checks
+        return [check for check in checks if check.verdict is not Verdict.HOLDS and check not in self.excused]
 
 
-def try_fault(task: SweepTask, fault: Fault, usual: UsualResults | None = None) -> Outcome:
-    """Run a scenario with a fault. `usual` is needed to excuse a `results` check after a delay or a refusal."""
-    outcome = _judge(task, fault, usual or {})
-    # The step also makes the run longer. If that alone breaks a check, as when reservations expire, keep it short.
-    if outcome.broken and _judge(task, replace(fault, nth=_NEVER), {}).broken:
-        return _judge(task, replace(fault, for_s=fault.at_s + 1), usual or {})
-    return outcome
+class Trials:
+    """Tries the faults of one scenario and seed."""
+
+    def __init__(self, task: SweepTask, usual: Usual) -> None:
+        self._task, self._usual = task, usual
+        self._id = uuid4()
+
+    def try_fault(self, fault: Fault) -> Outcome:
+        """The step also makes the run longer. If that alone breaks a check, as when reservations expire, the run is
+        repeated without its wait.
+        """
+        outcome = self._judge(fault)
+        if not self._is_broken_by_time(outcome):
+            return outcome
+        outcome = self._judge(replace(fault, for_s=fault.at_s + 1))
+        if (outcome.resent or fault.kind == "lose-reply") and self._is_broken_by_time(outcome):
+            reason = f"the run then takes {outcome.simulated_s:.0f} s, after which its checks fail without any fault"
+            return replace(outcome, broken=[], why_void=reason)
+        return outcome
+
+    def account_of(self, outcome: Outcome, without_fault: Timeline) -> str:
+        """Describe what followed the fault of a failed run, or return "" if the run cannot be repeated."""
+        tracing = Tracing(is_whole=True, usual_ns=self._usual.longest_ns)
+        result = try_run(self._scenario_with(outcome.fault), self._task.seed, tracing=tracing)
+        if tracing.fault is None or not set(outcome.broken) <= set(failed_targets(result)):
+            return ""
+        # A delay that has caused a timeout is more than a change of timing.
+        is_only_delayed = outcome.fault.kind == "delay" and not (outcome.failed or outcome.resent)
+        explanation = explain(tracing.timeline, without_fault, is_only_delayed=is_only_delayed)
+        return explanation.as_text_from(tracing.fault.step)
+
+    def _is_broken_by_time(self, outcome: Outcome) -> bool:
+        if not outcome.broken:
+            return False
+        scenario = self._scenario_with(replace(outcome.fault, nth=_NEVER, for_s=None))
+        # A step that never fires lasts until the settle period, and the run ends a little later.
+        limit_ns = round(outcome.simulated_s * NANOSECONDS) - SETTLE_NS + scenario.clock.settle_ns
+        clock = replace(scenario.clock, limit_ns=max(limit_ns, scenario.clock.settle_ns))
+        expect = replace(scenario.expect, faults_must_have_effect=False)
+        return set(outcome.broken) <= set(
+            failed_targets(try_run(replace(scenario, clock=clock, expect=expect), self._task.seed))
+        )
+
+    def _judge(self, fault: Fault) -> Outcome:
+        """A resend would hide what a failure leaves behind, so the checks that allow for one also judge without it."""
+        outcome, resent = self._run(fault)
+        if not resent:
+            return outcome
+        tolerant, positions = self._checks_that_allow_failure(resent)
+        if tolerant:
+            before, _ = self._run(replace(fault, resend=False, only_checks=positions))
+            before = before.excusing([one for one in before.not_holding if (one.check, one.subject) not in tolerant])
+            if before.broken:
+                return before
+        return outcome
+
+    def _run(self, fault: Fault) -> tuple[Outcome, frozenset[MessageKey]]:
+        """Return the outcome of one run, and the messages that it has sent again."""
+        scenario, tracing = self._scenario_with(fault), Tracing(usual_ns=self._usual.longest_ns)
+        result = try_run(scenario, self._task.seed, tracing=tracing)
+        injected, no_history = tracing.fault, History(entries=(), end_ns=result.history.end_ns)
+        outcome = Outcome(
+            task=self._task,
+            fault=fault,
+            has_happened=injected is not None and function_place_of(injected.step) == fault.aim.place,
+            result=None if isinstance(result, RunFailed) else replace(result, history=no_history),
+            error=str(result) if isinstance(result, RunFailed) else "",
+            broken=failed_targets(result),
+            trace_hash=result.trace_hash,
+            simulated_s=result.history.end_ns / NANOSECONDS,
+            resent=tuple(as_messages(tracing.resending.resent)),
+            failed=tuple(as_messages(tracing.resending.explained)),
+        )
+        if injected is None or fault.is_kill or not outcome.exit_code:
+            return outcome, frozenset(tracing.resending.resent)
+        if reason := self._why_program_gave_up(result, tracing):
+            return replace(outcome, broken=[], why_void=reason), frozenset()
+        if isinstance(result, Result):
+            excuses = Excuses(tracing, injected, result)
+            outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
+            outcome = outcome.excusing(
+                [one for one in outcome.not_holding if excuses.covers(one, scenario, self._usual)]
+            )
+            own = [check for check in outcome.not_holding if check.check in _OWN_CHECKS]
+            if excuses.expired and own:  # no caller sends a message again after its deadline
+                tolerant, _ = self._checks_that_allow_failure(frozenset(excuses.expired))
+                outcome = outcome.excusing([check for check in own if (check.check, check.subject) not in tolerant])
+        return outcome, frozenset(tracing.resending.resent)
+
+    def _why_program_gave_up(self, result: Result | RunFailed, tracing: Tracing) -> str:
+        """A program that only drives the test can neither survive its own timeout nor be repeated."""
+        assert tracing.fault is not None, "the fault has happened"
+        step = tracing.fault.step
+        errors = result.program_errors if isinstance(result, Result) else {}
+        if errors.get(step.server) == "timeout" and step.done_ns < tracing.fault.until_ns:
+            return f"the program {step.server} raised a timeout; let it retry"
+        for name, end in result.history.programs.items():
+            if end.starts > self._usual.starts.get(name, 1) and name not in self._usual.job_programs:
+                return f"a call of the program {name} timed out, so it started again; give the call a longer timeout"
+        return ""
+
+    def _checks_that_allow_failure(self, messages: frozenset[MessageKey]) -> tuple[list[Target], tuple[int, ...]]:
+        """Return the user's own checks that pass if these messages fail before their first write, and the positions of
+        the custom ones in `finally`.
+        """
+        if (self._id, messages) not in _tolerant:
+            scenario = load(self._task.path)
+            custom = {i: check for i, check in enumerate(scenario.expect.finally_) if isinstance(check, Custom)}
+            passed = self._checks_that_pass(messages, tuple(custom)) if custom or scenario.programs else []
+            if passed is None:  # one check has raised, which tells nothing about the others
+                alone = (self._checks_that_pass(messages, (index,)) for index in custom if len(custom) > 1)
+                passed = [target for targets in alone for target in targets or ()]
+            positions = tuple(index for index, check in custom.items() if ("custom", check.run.class_name) in passed)
+            _tolerant[self._id, messages] = passed, positions
+        return _tolerant[self._id, messages]
+
+    def _checks_that_pass(self, failing: frozenset[MessageKey], positions: tuple[int, ...]) -> list[Target] | None:
+        scenario = parse(document.write(with_only_checks(self._task.path, positions)), self._task.path)
+        result = try_run(scenario, self._task.seed, tracing=Tracing(failing=failing))
+        if isinstance(result, RunFailed):
+            return None
+        passed = (check for check in result.checks if check.verdict is Verdict.HOLDS)
+        return [Target(check.check, check.subject) for check in passed if check.check in _OWN_CHECKS]
+
+    def _scenario_with(self, fault: Fault) -> Scenario:
+        return parse(fault.added_to(self._task.path), self._task.path)
 
 
 def save_failure(outcome: Outcome, explanation: str) -> Path:
@@ -81,113 +216,3 @@ def save_failure(outcome: Outcome, explanation: str) -> Path:
     task, target = outcome.task, outcome.broken[0]
     text = outcome.fault.added_to(task.path)
     return write_found(text, Path(task.path), task.seed, target, explanation, outcome.trace_hash, is_shrunk=False)
-
-
-def trace_without_fault(outcome: Outcome) -> Timeline:
-    _, trace = _run_traced(outcome.task, replace(outcome.fault, nth=_NEVER))
-    return trace.timeline
-
-
-def account_of(outcome: Outcome, without_fault: Timeline) -> str:
-    """Describe what followed the fault of a failed run, or return "" if the run cannot be repeated."""
-    result, trace = _run_traced(outcome.task, outcome.fault)
-    if trace.step is None or not set(outcome.broken) <= set(failed_targets(result)):
-        return ""
-    # A delay that has caused a timeout is more than a change of timing.
-    is_only_delayed = outcome.fault.kind is FaultKind.DELAY and not outcome.failed
-    return explain(trace.timeline, without_fault, is_only_delayed=is_only_delayed).as_text_from(trace.step)
-
-
-def _judge(task: SweepTask, fault: Fault, usual: UsualResults) -> Outcome:
-    scenario, witness = _scenario_with(task, fault), Witness(fault)
-    result = try_run(scenario, task.seed, watcher=witness)
-    no_history = History(entries=(), end_ns=result.history.end_ns)
-    outcome = Outcome(
-        task=task,
-        fault=fault,
-        has_happened=witness.location == fault.location and bool(result.history.touched.get(fault.id)),
-        result=None if isinstance(result, RunFailed) else replace(result, history=no_history),
-        error=str(result) if isinstance(result, RunFailed) else "",
-        broken=failed_targets(result),
-        trace_hash=result.trace_hash,
-    )
-    if fault.kind.is_kill or not outcome.has_happened or not outcome.exit_code:
-        return outcome
-    if witness.was_answered:  # any error that has followed is the user's own, as after a race
-        return _with_excuses(outcome, scenario, usual)
-    # A supervisor would restart these processes, but a scenario does not.
-    if witness.has_other_instance and outcome.has_failed_own_check:
-        return replace(outcome, has_failed_start=True)
-    if witness.start_error is not None:
-        reason = f"the instance failed to start, and a scenario does not restart it: {witness.start_error}"
-        return _voided(outcome, reason, "give the server a second instance")
-    if isinstance(result, Result) and _has_timed_out_program(result, fault):
-        reason = "a program raised a timeout, and a scenario does not restart it"
-        return _voided(outcome, reason, "let the program retry")
-    return _with_excuses(outcome, scenario, usual)
-
-
-def _voided(outcome: Outcome, reason: str, remedy: str) -> Outcome:
-    """Set a run aside. A custom check may have failed only because a process is gone, or for a bug, so it is named."""
-    if outcome.result is None:
-        failures = [outcome.error]
-    else:
-        custom = [check for check in outcome.result.checks if check.check == "custom"]
-        failures = [check.why for check in custom if check.verdict is Verdict.BROKEN]
-    if failures:
-        reason += f"; a check then failed ({one_line(failures[0])}); to see whether that is a bug, {remedy}"
-    return replace(outcome, broken=[], why_void=reason)
-
-
-def _has_timed_out_program(result: Result, fault: Fault) -> bool:
-    error_types = result.program_errors.get(fault.location.server, ())
-    is_assertion = error_types[:1] == (AssertionError.__name__,)
-    is_passed_on = errors.HandlerFailed.__name__ in error_types
-    return not (is_assertion or is_passed_on) and is_timeout(error_types, "")
-
-
-def _with_excuses(outcome: Outcome, scenario: Scenario, usual: UsualResults) -> Outcome:
-    result, trace = _run_traced(outcome.task, outcome.fault)
-    if trace.span is None or failed_targets(result) != outcome.broken:
-        return outcome
-    if trace.was_answered and _has_waited_in_vain(outcome, trace.span):
-        return outcome
-    excuses = Excuses(trace, trace.span, result.history)
-    outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
-    if outcome.result is None or isinstance(result, RunFailed):
-        return outcome
-    checks = outcome.result.checks
-    not_holding = [check for check in checks if check.verdict is not Verdict.HOLDS]
-    excused = tuple(check for check in not_holding if excuses.covers(check, scenario, result, usual))
-    others = [check for check in checks if check not in excused]
-    return replace(
-        outcome,
-        result=replace(outcome.result, verdict=worst_verdict(others)),
-        broken=[Target(check.check, check.subject) for check in others if check.verdict is Verdict.BROKEN],
-        excused=excused,
-    )
-
-
-def _has_waited_in_vain(outcome: Outcome, fault: FaultSpan) -> bool:
-    """Whether the delayed call has timed out long after it should have ended, as when it has missed a notification."""
-    call = fault.execution
-    if call is None or call.ended_ns is None or not has_given_up(call):
-        return False
-    # After its delay, the call may wait as long again behind the messages that have overtaken it.
-    lost_ns = 2 * (fault.until_ns - fault.at_ns)
-    if call.ended_ns <= fault.at_ns + lost_ns:
-        return False
-    for usual in trace_without_fault(outcome).executions:
-        if (usual.instance, usual.began_ns, usual.payload) == (call.instance, call.began_ns, call.payload):
-            return usual.ended_ns is not None and call.ended_ns > usual.ended_ns + lost_ns
-    return False
-
-
-def _run_traced(task: SweepTask, fault: Fault) -> tuple[Result | RunFailed, Trace]:
-    scenario = _scenario_with(task, fault)
-    trace = Trace(fault, [program.id for program in scenario.programs])
-    return try_run(scenario, task.seed, watcher=trace), trace
-
-
-def _scenario_with(task: SweepTask, fault: Fault) -> Scenario:
-    return parse(fault.added_to(task.path), task.path)

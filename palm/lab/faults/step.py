@@ -1,155 +1,92 @@
-"""One fault as an `intercept` step, and the witness that sees where it really happens."""
+"""One fault as an `intercept` step, and its name in reports."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import count
-from pathlib import Path
-from typing import NamedTuple
 
-from palm.core.text.printable import one_line
-from palm.lab.faults.kinds import FaultKind
-from palm.lab.write_log import Location, is_starting, location_of, owner_of
 from palm.scenario import document, yaml_strict
-from palm.scenario.run.services import has_text, instance_of
-from palm.scenario.scenario import Scenario
-from palm.sim.cluster import Cluster, SimInstance
-from palm.sim.kernel import NANOSECONDS
-from palm.sim.places import following_places
-from palm.sim.user_code.effects import REQUEST_KINDS, Effect, Phase
+from palm.search.faults import FAULTS, SHORT_DELAY_MS
+from palm.search.planner import Aim, phase_of
+from palm.sim.places import Place
+from palm.sim.timeline.model import CALL, STORE, Step
 
-RECOVERY_S = 300
-"""How long a step keeps the run going after its fault, if the clock allows. Locks and leases that were left behind must
-have time to expire, but a scenario with a limit of a day must not run that long for each fault.
-"""
-DELAY_MS = 2500
-"""Long enough for other messages to overtake, and shorter than the usual timeouts of 3 s and more."""
-
-_NO_ANSWER = re.compile(r"|(raised|connection refused|no reply)\b.*", re.DOTALL)
-_SETTINGS = {
-    FaultKind.KILL: "fault: crash, by: 1s",
-    FaultKind.KILL_PROGRAM: "fault: crash, by: 1s",
-    FaultKind.DELAY: f"fault: delay, by: {DELAY_MS}ms",
-    FaultKind.REFUSE: "fault: refuse",
-}
+_SETTINGS = {"kill": "crash, by: 1s", "delay": f"delay, by: {SHORT_DELAY_MS}ms"}
+_OPERATIONS = {"http": r"\w+( https?://[^/\s]+)?", STORE: r"\S+", CALL: r"call \S+"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
+    """A planned fault, and the values by which an `intercept` step selects its operation.
+
+    Attributes:
+        kind: Its name in `--faults`.
+        server: The name of a server, or the id of a program.
+        operation: The beginning of the effect's description, such as `COMMIT` or `POST https://bank`.
+        at_s: The second in which the scenario's own run made the operation.
+        resend: Whether a message that the fault has failed is sent again.
+        only_checks: The custom checks that remain of the scenario's, as positions in `finally`, or None for all checks.
+    """
+
     id: str
-    kind: FaultKind
-    location: Location
+    kind: str
+    aim: Aim
+    server: str
+    operation: str
     nth: int
     at_s: int
-    """The second in which the scenario's own run made the operation."""
     for_s: int | None
+    resend: bool
+    only_checks: tuple[int, ...] | None = None
 
     @property
-    def phase(self) -> Phase:
-        return "after" if self.kind.is_kill else "before"
+    def function(self) -> str:
+        """The function of the message, or "" in hooks and background threads."""
+        return self.aim.place[0].partition(".")[2]
+
+    @property
+    def place(self) -> Place:
+        return self.aim.place[1]
+
+    @property
+    def is_kill(self) -> bool:
+        return self.aim.fault == "kill"
 
     @property
     def step(self) -> str:
         """The line for a scenario's `script`."""
-        server, effect = document.quote(self.location.server), document.quote(self.location.operation)
+        server, effect, fault = document.quote(self.server), document.quote(self.operation), self.aim.fault
         duration = "" if self.for_s is None else f", for: {self.for_s}s"
         return (
-            f"- {{id: {self.id}, at: 0s, do: intercept, server: {server}, effect: {effect}, phase: {self.phase}, "
-            f"nth: {self.nth}, {_SETTINGS[self.kind]}{duration}}}"
+            f"- {{id: {self.id}, at: 0s, do: intercept, server: {server}, effect: {effect}, phase: {phase_of(fault)}, "
+            f"nth: {self.nth}, fault: {_SETTINGS.get(fault, fault)}{duration}, recover: true"
+            f"{', resend: true' * self.resend}}}"
         )
 
     def added_to(self, path: str) -> str:
         """Return the text of a scenario file, with this step at the end of its script."""
-        tree = document.read(yaml_strict.read_file(path), path)
+        tree = with_only_checks(path, self.only_checks)
         added = document.read(f"script:\n{self.step}", path)["script"]
         return document.write(tree | {"script": [*tree.get("script", []), *added]})
 
 
-class Aim(NamedTuple):
-    """An operation of the scenario's own run, and the `nth` of the step that selects it."""
-
-    location: Location
-    nth: int
-    at_ns: int
-
-
-def faults_at(aims: list[Aim], kind: FaultKind, scenario: Scenario) -> list[Fault]:
-    taken = {step.id for step in scenario.script}
-    ids = (id for number in count(1) if (id := f"{kind.value}-{number}") not in taken)
-    faults = []
-    for location, nth, at_ns in aims:
-        at_s = at_ns // NANOSECONDS
-        fits = (at_s + RECOVERY_S) * NANOSECONDS < scenario.clock.faults_until_ns
-        for_s = at_s + RECOVERY_S if fits else None
-        faults.append(Fault(id=next(ids), kind=kind, location=location, nth=nth, at_s=at_s, for_s=for_s))
-    return faults
+def with_only_checks(path: str, positions: tuple[int, ...] | None) -> document.Tree:
+    """Read a scenario file, and remove all checks but those at these positions in `finally`. None keeps them all."""
+    tree = document.read(yaml_strict.read_file(path), path)
+    if positions is None or "expect" not in tree:
+        return tree
+    lists = ("always", "eventually", "finally", "sometimes", "never")
+    settings = {key: value for key, value in tree["expect"].items() if key not in lists}
+    return tree | {"expect": settings | {"finally": [tree["expect"]["finally"][index] for index in positions]}}
 
 
-class Witness:
-    """Finds out where a fault really happens, which is elsewhere if the user's code is not deterministic.
+def operation_of(step: Step) -> str:
+    """Return a text that selects the step, and is the same in every run."""
+    if step.kind == "file" and not step.writes:
+        return step.description  # the run needs the file's name, to know that its reads are steps
+    match = re.search(_OPERATIONS.get(step.kind, r"\w+"), step.description)
+    return match[0] if match else ""
 
-    It observes only while the step does, so that the run equals one without it.
 
-    Attributes:
-        location: The location of the operation that the step has selected, if any.
-        was_answered: Whether that operation has finished, and neither was refused nor timed out.
-        start_error: The error of an instance that the fault has hit while it started, if it has failed to start.
-        has_other_instance: Whether another instance of its server is running at the end.
-    """
-
-    def __init__(self, fault: Fault) -> None:
-        self._fault = fault
-
-    @contextmanager
-    def watch(self, cluster: Cluster, folder: Path | None) -> Iterator[None]:
-        self.location: Location | None = None
-        self.was_answered = False
-        self.start_error: str | None = None
-        self.has_other_instance = False
-        self._cluster = cluster
-        self._effect: Effect | None = None
-        self._unfinished: dict[Effect, Location] = {}
-        self._matches = 0
-        self._starting: SimInstance | None = None
-        with following_places():
-            yield
-        self.was_answered = self._effect is not None and not _NO_ANSWER.fullmatch(self._effect.outcome)
-        if self._starting is not None and self._starting in cluster.failed_starts():
-            self.start_error = one_line(str(self._starting.refused))
-            self.has_other_instance = any(other.is_up for other in cluster.instances[self._starting.server])
-
-    def on_script_begun(self) -> None:
-        self._cluster.world.observers.append(self._observe)
-
-    def on_fault(self, effect: Effect) -> None:
-        """Called just after the step has injected its fault."""
-
-    def _observe(self, effect: Effect, phase: Phase) -> None:
-        fault = self._fault
-        if not self._is_counted(effect):
-            return
-        if phase == "before":
-            self._unfinished[effect] = location_of(effect, fault.location.server)
-        if phase != fault.phase:
-            return
-        location = self._unfinished.pop(effect, None)
-        self._matches += 1
-        if self._matches != fault.nth:
-            return
-        self._cluster.world.observers.remove(self._observe)
-        was_killed = not effect.process.alive
-        if was_killed != fault.kind.is_kill:  # the step has expired, or another step's kill has left nothing to delay
-            return
-        self.location, self._effect = location, effect
-        if not was_killed and is_starting(effect, self._cluster):
-            self._starting = instance_of(effect, self._cluster)
-        self.on_fault(effect)
-
-    def _is_counted(self, effect: Effect) -> bool:
-        wanted = self._fault.location
-        if effect.is_hidden or (self._fault.kind is FaultKind.REFUSE and effect.kind not in REQUEST_KINDS):
-            return False
-        return has_text(effect.description, wanted.operation) and owner_of(effect, self._cluster) == wanted.server
+def noun_of(kind: str) -> str:
+    return "program kill" if kind == "kill-program" else FAULTS[kind].noun

@@ -12,7 +12,11 @@ from typing import Annotated, ClassVar
 from palm.scenario.actions.report_text import ReportText
 from palm.scenario.fault_names import one_of_actions
 from palm.scenario.parsers import DURATION, FLAG, NAME, TEXT, FieldKey, integer, one_of
+from palm.search.faults import lost_reply_ms
+from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.service import Service
+from palm.sim.timeline.model import AWAIT, CALL, EVENT, RETURN, START, Step
+from palm.sim.user_code.effects import REQUEST_KINDS, Effect, LoseReply
 
 REQUEST_FAULTS = ("refuse", "lose-reply")
 TIMED_FAULTS = ("freeze", "delay")
@@ -68,8 +72,8 @@ class Intercept:
     until the restart. The key `server` may name a client program instead of a server. A client program that this action
     crashes always restarts after one second.
 
-    The key `recover` marks a fault of `--explore`, from which the system must recover: a message that it fails is sent
-    again, a process that it fails is restarted, and it excuses no failed task.
+    The key `recover` marks a fault of `--explore`, from which the system must recover: an instance whose start it
+    fails is restarted, and it excuses no failed task. With `resend`, a message that it fails is sent again.
     """
 
     report_text: ClassVar[ReportText] = ReportText(
@@ -83,6 +87,13 @@ class Intercept:
     by_ns: Annotated[int | None, FieldKey("by", DURATION)] = None
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
     recover: Annotated[bool, FieldKey("recover", FLAG)] = False
+    resend: Annotated[bool, FieldKey("resend", FLAG)] = False
+
+    def duration_ns(self, effect_kind: str = "http") -> int:
+        """Return how long the fault lasts at an operation of this kind, or at most."""
+        if self.fault != "lose-reply":
+            return self.by_ns or 0
+        return lost_reply_ms(effect_kind) * NANOSECONDS // 1000 if self.recover else LoseReply().reset_after_ns
 
     @property
     def validation_error(self) -> str | None:
@@ -93,4 +104,12 @@ class Intercept:
             return (
                 f"fault: {self.fault} applies before a request is sent, so it accepts neither 'by' nor 'phase: after'"
             )
-        return None
+        return "resend: true needs recover: true" if self.resend and not self.recover else None
+
+
+def is_counted(operation: Effect | Step, text: str, fault: str) -> bool:
+    """Whether an `intercept` with this `effect` and `fault` counts an operation."""
+    kind = operation.kind
+    if fault in REQUEST_FAULTS and kind not in REQUEST_KINDS and (kind, fault) != (CALL, "lose-reply"):
+        return False
+    return kind not in (START, AWAIT, RETURN, EVENT) and text.casefold() in operation.description.casefold()

@@ -25,7 +25,7 @@ _harmless: dict[Hashable, set[Hashable]] = {}
 
 
 class NativeIO(RealIO):
-    """The `RealIO` of one run. A watcher can call `follow_calls`, after which the whole run is checked."""
+    """The `RealIO` of one run. A search calls `follow_calls`, after which the whole run is checked."""
 
     def __init__(self, scenario: Scenario, folder: Path | None) -> None:
         super().__init__()

@@ -8,11 +8,12 @@ from palm.scenario import fakes
 from palm.scenario.programs import ProgramBlock
 from palm.scenario.run.failed_starts import with_cause_of_absence
 from palm.scenario.user_code import program_of
+from palm.search.judge import is_timeout
 from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.portal import SimWorld
-from palm.sim.timeline.functions import error_types_of
+from palm.sim.timeline.functions import causes
 from palm.sim.user_code.user_files import describe_error
 
 RESTART_AFTER_NS = NANOSECONDS
@@ -28,8 +29,8 @@ class ProgramLoad:
         self._main = program_of(block.id, block.run)
         self._starts = 0
         self._error = ""
-        self.error_types: tuple[str, ...] = ()
-        """The names of the classes of the exception that has ended the program for good, and of its causes."""
+        self.error_kind = ""
+        """The result of `_kind_of` for the exception that has ended the program for good, if any."""
         self.client.on_kill.append(self._restart)
         self._kernel.call_at(block.start_ns, self._start)
 
@@ -40,7 +41,7 @@ class ProgramLoad:
     @property
     def crash(self) -> str:
         """A description if the program is stuck, or has raised anything but a failed assertion. Otherwise empty."""
-        if self._error and self.error_types[:1] != (AssertionError.__name__,):
+        if self._error and self.error_kind != "assertion":
             return f"program {self.block.id} raised {self._error}"
         return "" if self.has_ended else f"program {self.block.id} did not end"
 
@@ -63,10 +64,18 @@ class ProgramLoad:
             if isinstance(error, errors.NoSuchServer):
                 self._error = with_cause_of_absence(self._error, self._cluster, self._cluster.instances)
             is_final = not _is_outage(error)
-            self.error_types = error_types_of(error) if is_final else ()
+            self.error_kind = _kind_of(error) if is_final else ""
         client.close()
         self.has_ended = is_final
         self.client.kill()  # the process exits
+
+
+def _kind_of(error: Exception) -> str:
+    if isinstance(error, AssertionError):
+        return "assertion"
+    if isinstance(error, errors.MessageFailed):
+        return "failed message"
+    return "timeout" if is_timeout(causes(error)) else "other"
 
 
 def _is_outage(error: Exception) -> bool:

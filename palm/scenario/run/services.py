@@ -9,24 +9,20 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from email.message import EmailMessage
-from functools import partial
 from pathlib import Path
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
 from palm.scenario.actions import ServiceFault
-from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
 from palm.scenario.modules import unload
 from palm.scenario.primitives import ActionResult, count_from_now
 from palm.scenario.run.postgres import start_postgres
 from palm.scenario.service_addresses import fill_placeholders
 from palm.scenario.user_code import fake_of
-from palm.sim.cluster import Cluster, SimInstance
-from palm.sim.portal import SimWorld
+from palm.sim.cluster import Cluster
 from palm.sim.rules import SERVICE_PREFIX, Ends
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
-from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
 from palm.sim.user_code.filesystem.run_folder import create_run_folder
 from palm.sim.user_code.patching.patches import set_environment_variables
 from palm.sim.world import World
@@ -109,69 +105,3 @@ def resolve_services(link: Ends, cluster: Cluster) -> Ends:
         return service.link_end
 
     return Ends(resolve(link.src), resolve(link.dst), link.both)
-
-
-def instance_of(effect: Effect, cluster: Cluster) -> SimInstance | None:
-    """Return the server instance that performs an effect, or None if a client does."""
-    name = effect.process.name.partition("/")[0]  # a child process is named after its instance
-    return next((instance for instance in cluster.all_instances if instance.name == name), None)
-
-
-def has_text(description: str, text: str) -> bool:
-    """Whether an effect's description matches the key `effect` of an `intercept`."""
-    return text.casefold() in description.casefold()
-
-
-class Interceptor:
-    """Implements a scenario's `intercept` action. This class watches the I/O operations of user code, and injects a
-    fault into the operation that the action selects.
-    """
-
-    def __init__(self, cluster: Cluster, action: Intercept, clients: Mapping[str, SimWorld]) -> None:
-        self._clients = clients
-        self._cluster = cluster
-        self._action = action
-        self._matches = 0
-        cluster.world.observers.append(self)
-
-    @property
-    def result(self) -> ActionResult:
-        return ActionResult(lambda: int(self._matches >= self._action.nth), (self._disarm,))
-
-    def __call__(self, effect: Effect, phase: Phase) -> Fault | None:
-        action, cluster = self._action, self._cluster
-        name = effect.process.name.partition("/")[0]
-        instance = instance_of(effect, cluster)
-        is_in_server = instance is not None and action.server in (None, instance.server)
-        is_in_program = name in self._clients and action.server in (None, name)
-        if not is_in_server and not (is_in_program and (action.server or effect.kind == "journal")):
-            return None
-        if effect.is_hidden or phase != action.phase or not has_text(effect.description, action.effect):
-            return None
-        if action.fault in REQUEST_FAULTS and effect.kind not in REQUEST_KINDS:
-            return None
-        self._matches += 1
-        if self._matches < action.nth:
-            return None
-        self._disarm()
-        if instance is not None and instance.host is not None and is_in_server:
-            host = instance.host
-        elif effect.process.alive:
-            host = self._clients[name].program
-        else:
-            return None  # another step has just killed the program, and `program` would start a second process
-        kernel = cluster.world.kernel
-        schedule_end = partial(kernel.call_at, kernel.now + (action.by_ns or 0))
-        if action.fault == "crash":
-            host.crash()
-            if instance is not None and action.by_ns is not None:
-                schedule_end(lambda: None if instance.is_up else cluster.start(instance))
-        elif action.fault == "freeze":
-            host.freeze()
-            schedule_end(host.thaw)
-        faults: dict[str, Fault] = {"delay": Delay(action.by_ns or 0), "refuse": Refuse(), "lose-reply": LoseReply()}
-        return faults.get(action.fault)
-
-    def _disarm(self) -> None:
-        if self in self._cluster.world.observers:
-            self._cluster.world.observers.remove(self)

@@ -19,14 +19,14 @@ from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
 from palm.scenario.primitives import ActionResult, apply_link_fault, count_from_now
 from palm.scenario.run.faults import SimProcess, SimRegistryFaults, resolve_leader
+from palm.scenario.run.interceptor import Interceptor
 from palm.scenario.run.mark_faults import MarkFaults
 from palm.scenario.run.server_classes import class_of
-from palm.scenario.run.services import Interceptor, fail_service, resolve_services
+from palm.scenario.run.services import fail_service, resolve_services
 from palm.scenario.sources import CodeRef
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import belongs_to_job
 from palm.sim.portal import SimWorld
-from palm.sim.user_code.effects import Effect, Phase
 
 
 class SimTestbed:
@@ -44,6 +44,8 @@ class SimTestbed:
         self.registry = SimRegistryFaults(cluster)
         self.intercepted_ns: dict[str, int] = {}
         """When each `intercept` step has injected its fault."""
+        self.on_intercepted: Callable[[Intercept], None] = lambda action: None
+        self._interceptors: dict[str, Interceptor] = {}
 
         # The cluster and the mark faults provide these parts of the interface unchanged.
         self.clock = cluster.world.kernel
@@ -110,28 +112,23 @@ class SimTestbed:
 
     def inject_simulator_only(self, step: str, fault: SimulatorOnlyAction) -> ActionResult:
         if isinstance(fault, Intercept):
-            return self._timed(step, Interceptor(self._cluster, fault, self._clients).result)
+            return self.intercept(step, fault)
         if isinstance(fault, ClientFault):
             return fault.perform(self._clients[fault.client])
         if isinstance(fault, JournalFault):
             return fault.perform(self._cluster.world.journal)
         return fail_service(self._cluster, fault)
 
-    def _timed(self, step: str, intercept: ActionResult) -> ActionResult:
-        """Record when an `intercept` fires. Observers are called in order, so this one comes just after its own."""
-        observers = self._cluster.world.observers
+    def intercept(self, step: str, action: Intercept) -> ActionResult:
+        """Arm an `intercept`, unless that has been done before its step began."""
 
-        def observe(effect: Effect, phase: Phase) -> None:
-            if intercept.count_affected():
-                self.intercepted_ns[step] = self.clock.now
-                stop()
+        def on_fault() -> None:
+            self.intercepted_ns[step] = self.clock.now
+            self.on_intercepted(action)
 
-        def stop() -> None:
-            if observe in observers:
-                observers.remove(observe)
-
-        observers.append(observe)
-        return ActionResult(intercept.count_affected, (*intercept.undo, stop))
+        if step not in self._interceptors:
+            self._interceptors[step] = Interceptor(self._cluster, action, self._clients, on_fault)
+        return self._interceptors[step].result
 
     def cancel(self, job: str) -> ActionResult:
         return ActionResult.with_count(self._on_cancel(job))

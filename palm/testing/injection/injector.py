@@ -18,7 +18,7 @@ from palm.errors import HarnessError
 from palm.scenario.actions import ACTIONS
 from palm.scenario.run.program_load import RESTART_AFTER_NS
 from palm.scenario.targets import InstanceOf
-from palm.search.faults import LONG_FAULTS, lost_reply_ms
+from palm.search.faults import LONG_FAULTS, MAX_FAILED_STARTS, lost_reply_ms
 from palm.search.judge import Fault, Judge
 from palm.search.planner import has_last_replica
 from palm.sim.cluster import SimInstance
@@ -50,8 +50,6 @@ message from being batched with the previous or next message.
 WATCHDOG_INTERVAL_NS = 20 * NANOSECONDS
 HANG_AFTER_NS = 120 * NANOSECONDS
 MIN_HANG_CPU_S = 10.0
-MAX_FAILED_STARTS = 4
-"""How often an instance may fail to start after a fault. A start may fail because of the fault itself."""
 
 
 class Hang(HarnessError):

@@ -169,7 +169,7 @@ class Search:
         self._coverage = coverage
         self._faults = faults
         self._tries_pairs = pairs
-        delay_ms = min(MAX_DELAY_MS, max(MIN_DELAY_MS, 2 * longest_function_ns(baseline) // MILLISECONDS))
+        delay_ms = min(MAX_DELAY_MS, max(MIN_DELAY_MS, 2 * baseline.timeline.longest_function_ns // MILLISECONDS))
         self._durations = {"delay": delay_ms, **dict.fromkeys(LONG_FAULTS, pause_ms)}
         self._order = count()
         self._singles: list[Candidate] = []
@@ -498,17 +498,6 @@ def _divergence(run: Run, expected: list[Step]) -> str:
             first, later = ("nothing more" if item is None else cite(item) for item in (other, step))
             return f"the run without faults did {first}, and a later run did {later} instead"
     return ""
-
-
-def longest_function_ns(run: Run) -> int:
-    return max(
-        (
-            execution.ended_ns - execution.began_ns
-            for execution in run.timeline.executions
-            if execution.ended_ns is not None
-        ),
-        default=0,
-    )
 
 
 def _evenly_spread(size: int) -> list[int]:

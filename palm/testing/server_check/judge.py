@@ -19,7 +19,6 @@ from palm.testing.findings.facts import RESULT, TASK, Fact
 from palm.testing.findings.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.injection.injector import MILLISECONDS, Hang
 from palm.testing.injection.plan import Plan, Point
-from palm.testing.injection.search import longest_function_ns
 from palm.testing.server_check.calls import Call, Workload
 from palm.testing.server_check.error_ids import error_id
 from palm.testing.server_check.frameworks import own_lines, path_of
@@ -316,7 +315,7 @@ class WorkloadJudge:
         steps = [step for call in calls for step in call.steps if step.kind == START]
         if len({step.instance for step in steps}) < 2 or self._has_background_work:
             return
-        gap_ms = SPREAD_GAP_MS + 2 * longest_function_ns(self._plain[0].run) // MILLISECONDS
+        gap_ms = SPREAD_GAP_MS + 2 * self._plain[0].run.timeline.longest_function_ns // MILLISECONDS
         for _, *later in permutations(steps):
             delays = (Point("delay", "before", START, step.number, turn * gap_ms) for turn, step in enumerate(later, 1))
             points = tuple(sorted(delays, key=lambda point: point.number))

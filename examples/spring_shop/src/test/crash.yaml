@@ -11,3 +11,4 @@ script:
   - {id: die, when: {event: handling, server: orders, nth: 20}, do: crash, who: that}
 expect:
   finally: [{check: exactly-once, job: main}]
+  allow_blind: [unseen-writes]  # --explore cannot see that this server writes nothing

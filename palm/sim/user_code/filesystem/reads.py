@@ -2,9 +2,6 @@
 
 Only a file that can change is worth a step. Templates and configuration would use up a search's budget, and since
 libraries cache them, the first run would have other steps than the later ones.
-
-A scenario has no `FileReads`. Its `intercept` selects the nth effect that has some text, such as a file's name, and
-that number does not count reads.
 """
 
 from __future__ import annotations
@@ -47,12 +44,15 @@ class FileReads:
     Attributes:
         are_steps: Whether any read is an effect. This costs CPU time and shifts the clock, so only a simulation that
             looks for races sets it.
+        take_time: Whether a read that is an effect takes time. In a scenario, tracing must not change the run.
     """
 
     active: FileReads | None = None
+    OPERATIONS = ("read ", "stat ", "access ", "listdir ", "scandir ")
+    """The beginnings of the descriptions of the effects."""
 
     def __init__(self) -> None:
-        self.are_steps = False
+        self.are_steps, self.take_time = False, True
         self._changes = Counter[str]()
         """How often simulated processes have changed each file, and each folder's entries."""
         self._expected_names: set[str] = set()
@@ -115,7 +115,8 @@ class FileReads:
         self._repeats[read] += 1
         self._reads += 1
         self._input_reads[line] += is_input
-        return effects.effect("file", f"{operation} {name or path}", writes=False, takes_time=is_changed or is_input)
+        takes_time = self.take_time and (is_changed or is_input)
+        return effects.effect("file", f"{operation} {name or path}", writes=False, takes_time=takes_time)
 
 
 def install(patches: Patches) -> None:

@@ -1,0 +1,104 @@
+"""Sends a message again if a search's fault has failed it, as a real caller would.
+
+The failure never reaches the load or the program. Its client gets a rejection in its place, and the instances forget
+it, so the message keeps its id and its place in the results, and its function runs again.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from palm.core.client.node import ClientNode
+from palm.core.delivery.dedup import Answer
+from palm.core.effect import Effect
+from palm.core.event import BatchReceived, Event
+from palm.core.message import Batch, Failure, JobId, Status
+from palm.search.judge import Judge
+from palm.sim.cluster import Cluster
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.recorder import describe_failure
+from palm.sim.timeline.model import Execution
+from palm.sim.user_code.patching.patches import patched
+from palm.wire.failure import decode_failure
+
+RESEND_AFTER_NS = 6 * NANOSECONDS
+"""As long as a redelivery after a kill takes. A lock that the failure has left behind gets the same time to expire."""
+
+
+class MessageKey(NamedTuple):
+    """A message of the load or of a program. It has the same key in every run with the same seed."""
+
+    caller: str
+    """The name of the load's job, or the program's id."""
+    job_number: int
+    sequence: int
+
+
+class Resending:
+    """Judges the failures that reach the load and the programs after a fault.
+
+    Attributes:
+        is_on: Whether to send messages again.
+        calls: The calls of each message. A function may take a batch.
+        resent: The messages that were sent again, with the errors that they had got.
+        explained: The other messages with a failure that the fault explains, and their errors.
+    """
+
+    def __init__(self, cluster: Cluster, judge: Judge, programs: Collection[str]) -> None:
+        self.is_on = False
+        self.calls = defaultdict[MessageKey, list[Execution]](list)
+        self.resent: dict[MessageKey, str] = {}
+        self.explained: dict[MessageKey, str] = {}
+        self._cluster, self._judge, self._programs = cluster, judge, programs
+        self._resent_ns: dict[MessageKey, int] = {}
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        real_handle = ClientNode.handle
+
+        def handle(node: ClientNode, event: Event, now: int) -> list[Effect]:
+            if type(event) is BatchReceived and event.batch.statuses and self._judge.faults:
+                self._judge_failures(node, event.batch)
+            return real_handle(node, event, now)
+
+        with patched(ClientNode, "handle", handle):
+            yield
+
+    def key_of(self, job: JobId, sequence: int) -> MessageKey | None:
+        """Return None for the message of a server or a task."""
+        engines = self._cluster.engines
+        programs = (name for name in self._programs if name in engines and engines[name].node.peer == job.client)
+        caller = self._cluster.recorder.name_of(job) or next(programs, "")
+        return MessageKey(caller, job.number, int(sequence)) if caller else None
+
+    def _judge_failures(self, node: ClientNode, batch: Batch) -> None:
+        job, now_ns = node.jobs.get(batch.header.job.number), self._cluster.world.kernel.now
+        batch.statuses, batch.payloads = list(batch.statuses or ()), list(batch.payloads)
+        for index, (sequence, payload) in enumerate(zip(batch.sequences, batch.payloads, strict=True)):
+            key = self.key_of(batch.header.job, sequence)
+            if job is None or key is None or batch.statuses[index] != Status.FAILED:
+                continue
+            if now_ns >= self._resent_ns.get(key, now_ns + 1):  # a caller does not try forever
+                continue
+            assert isinstance(payload, Failure | bytes), "this is how a failure travels"
+            failure = payload if isinstance(payload, Failure) else decode_failure(payload)
+            if self._judge.cause_of_failure(failure.kind, self.calls[key]) is None:
+                continue
+            is_final = job.at_most_once or failure.ran_at_most_once or failure.status or failure.retry
+            if is_final or not self.is_on:
+                self.explained[key] = describe_failure(failure)
+                continue
+            self.resent[key] = describe_failure(failure)
+            self._resent_ns.setdefault(key, now_ns + RESEND_AFTER_NS)
+            self._forget_failure(job.id, key.sequence)
+            batch.statuses[index], batch.payloads[index], batch.delay = Status.BUSY, b"", RESEND_AFTER_NS
+
+    def _forget_failure(self, job: JobId, sequence: int) -> None:
+        for serving in filter(None, (instance.serving for instance in self._cluster.all_instances)):
+            tables = [table for key, table in serving._server_node._tables.by_key.items() if key[0] == job]
+            for table in tables:
+                answers = (item for item, outcome in table._outcomes.items() if isinstance(outcome, Answer))
+                table.forget([item for item in answers if int(item) == sequence])
