@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import cache, lru_cache
 from typing import Any
 
 from hypothesis import strategies as st
@@ -25,10 +26,18 @@ _HAS_FAULTS = st.sampled_from([False, True, True])
 def planned_calls(
     payloads: Mapping[str, st.SearchStrategy[Any]], fault_kinds: Collection[str], *, is_timed: bool = False
 ) -> st.SearchStrategy[list[PlannedCall]]:
+    return _strategy(tuple(payloads.items()), frozenset(fault_kinds), is_timed)
+
+
+@lru_cache(maxsize=1)  # Hypothesis analyzes each new strategy, which costs more than generating the calls
+def _strategy(
+    payloads: Sequence[tuple[str, st.SearchStrategy[Any]]], fault_kinds: Collection[str], is_timed: bool
+) -> st.SearchStrategy[list[PlannedCall]]:
     faults = st.none() | step_faults(fault_kinds)
-    call = st.one_of([st.tuples(st.just(name), payload, faults) for name, payload in payloads.items()])
+    call = st.one_of([st.tuples(st.just(name), payload, faults) for name, payload in payloads])
 
     # Both kinds of step generate faults, so that shrinking can turn one into the other and keep its calls.
+    @cache
     def step(has_faults: bool) -> st.SearchStrategy[list[PlannedCall]]:
         if has_faults and fault_kinds:
             max_size = MAX_TIMED_CALLS_WITH_FAULTS if is_timed else MAX_CALLS_WITH_FAULTS
