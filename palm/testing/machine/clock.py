@@ -79,6 +79,10 @@ class Instants:
         unseen = _spaced((at_ns for at_ns in expiring if first_ns < at_ns < last_ns), self._slack_ns // 2)
         return [*self.likely(call), first_ns - self._slack_ns, last_ns + self._slack_ns, *unseen]
 
+    def renewals(self, call: Call) -> list[tuple[int, int]]:
+        """Return pairs of instants for `Model.renew`. A call that sees one expiry and sets another has both halves."""
+        return [(at_ns - ns, at_ns + ns) for at_ns in self.likely(call) for ns in (self._slack_ns, -self._slack_ns)]
+
     def exact(self, call: Call) -> list[int]:
         """Also return each instant that was seen, for a model that predicts a time without a margin."""
         return list(dict.fromkeys([*self._seen(call), *self.tolerated(call)]))

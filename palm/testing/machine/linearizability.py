@@ -87,15 +87,21 @@ def _effective_calls(history: Sequence[Call], repeats: Collection[str]) -> list[
 
 
 def _search(
-    model: Model, calls: Sequence[Call], steps: int, instants_of: Callable[[Call], list[int]] = lambda call: []
+    model: Model,
+    calls: Sequence[Call],
+    steps: int,
+    instants_of: Callable[[Call], list[int]] = lambda call: [],
+    renewals_of: Callable[[Snapshot, Call], list[Snapshot]] = lambda state, call: [],
 ) -> bool | None:
     def apply(state: Snapshot, call: Call) -> Snapshot | None:
         return model.apply(state, call).state
 
     def at_other_instants(state: Snapshot, call: Call) -> Iterator[Snapshot | None]:
-        for now_ns in instants_of(call) if call.function.name in model.timed else ():
-            if now_ns != call.called_ns:
-                yield model.apply(state, call, now_ns).state
+        if call.function.name in model.timed:
+            for now_ns in instants_of(call):
+                if now_ns != call.called_ns:
+                    yield model.apply(state, call, now_ns).state
+            yield from renewals_of(state, call)
 
     return find_order(calls, model.start, apply, steps, defers_unanswered=True, alternatives=at_other_instants).holds
 
@@ -104,7 +110,12 @@ def _search_with_clock(model: Model, instants: Instants, calls: Sequence[Call], 
     """The tolerance triples the states for each time that the model stores, and few histories need it."""
     if _search(model, calls, steps, cache(instants.likely)):
         return True
-    holds = _search(model, calls, min(steps, TOLERANT_STEPS), cache(instants.tolerated))
+
+    @cache
+    def renewals_of(state: Snapshot, call: Call) -> list[Snapshot]:
+        return list(filter(None, (model.renew(state, call, *pair) for pair in instants.renewals(call))))
+
+    holds = _search(model, calls, min(steps, TOLERANT_STEPS), cache(instants.tolerated), renewals_of)
     return holds or _search(model, calls, min(steps, EXACT_STEPS), cache(instants.exact)) or holds
 
 

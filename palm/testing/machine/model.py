@@ -6,6 +6,7 @@ import inspect
 import traceback
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import lru_cache
 from types import MappingProxyType, MethodType
 from typing import Any, NamedTuple
@@ -18,7 +19,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.testing.isolation.module_source import source_of
 from palm.testing.machine.history import Call, as_line, describe
-from palm.testing.machine.snapshots import LostAnswer, Snapshot
+from palm.testing.machine.snapshots import LostAnswer, Snapshot, Times
 
 
 class Transition(NamedTuple):
@@ -138,6 +139,33 @@ class Model:
         if key not in self.transitions:
             self.transitions[key] = self._run(*key)
         return self.transitions[key]
+
+    def renew(self, state: Snapshot, call: Call, seen_ns: int, stored_ns: int) -> Snapshot | None:
+        """Return the state after a call that sees an expiry at one time, and sets the next one from another.
+
+        A method has only one `now`, so it gets `seen_ns`, and the times that it has derived from that are then moved.
+        Returns None if no expiry lies between the two instants, because `apply` then gives the same state.
+        """
+        after = self._run(state, call, seen_ns).state
+        if after is None or after == state:
+            return None
+        step_s = 1 if seen_ns > stored_ns else -1  # away from the expiry, and by enough to change `int(now)`
+        stepped = self._run(state, call, seen_ns + step_s * NANOSECONDS).state
+        times = Times.of(after)
+        if stepped is None or (stepped_times := Times.of(stepped)).rest != times.rest:
+            return None
+        moved = {
+            index: _moved(time, (stored_ns - seen_ns) / NANOSECONDS)
+            for index, time in enumerate(times.values)
+            if _is_same_time(_moved(time, step_s), stepped_times.values[index])
+        }
+        if not moved:
+            return None
+        if (plain := self._run(state, call, stored_ns).state) is not None:
+            values, rest = Times.of(plain)
+            if rest == times.rest and all(_is_same_time(time, values[index]) for index, time in moved.items()):
+                return None
+        return Times([moved.get(index, time) for index, time in enumerate(times.values)], times.rest).joined()
 
     def check_determinism(self) -> None:
         """Raise `BadRequest` if a transition is different now, as it is for a model that keeps state in a global."""
@@ -317,6 +345,24 @@ class Model:
             raise BadRequest(
                 f"the model {self._name} must be copied, but its state, a payload or a result cannot be: {error}"
             ) from error
+
+
+def _moved(time: Any, seconds: float) -> Any:
+    if isinstance(time, datetime):
+        with suppress(OverflowError):  # `datetime.min` may stand for never
+            return time + timedelta(seconds=seconds)
+        return time
+    return time + (round(seconds) if isinstance(time, int) else seconds)
+
+
+def _is_same_time(one: Any, other: Any) -> bool:
+    if type(one) is not type(other):
+        return False
+    try:
+        distance = one - other
+    except TypeError:  # only one has a time zone
+        return False
+    return bool(abs(distance.total_seconds() if isinstance(distance, timedelta) else distance) < 0.001)
 
 
 def _judges(method: Callable[..., object], call: Call) -> bool:

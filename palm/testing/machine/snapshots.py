@@ -8,9 +8,13 @@ which only makes the search longer.
 from __future__ import annotations
 
 import pickle
+from datetime import datetime
 from io import BytesIO
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
+
+MIN_TIMESTAMP = 10**9
+"""A smaller integer is taken for a count."""
 
 
 class LostAnswer:
@@ -59,6 +63,23 @@ class Snapshot(NamedTuple):
         return [item for item in self.shared if isinstance(item, LostAnswer)]
 
 
+class Times(NamedTuple):
+    """A state, split into the values that may be times, and the rest."""
+
+    values: list[Any]
+    rest: Snapshot
+
+    @classmethod
+    def of(cls, state: Snapshot) -> Times:
+        file = BytesIO()
+        pickler = _TimePickler(file)
+        pickler.dump(state.restore())
+        return cls(pickler.times, Snapshot(file.getvalue(), tuple(pickler.shared)))
+
+    def joined(self) -> Snapshot:
+        return Snapshot.of(self.rest._replace(shared=(*self.rest.shared, *reversed(self.values))).restore())
+
+
 class _Pickler(pickle.Pickler):
     def __init__(self, file: BytesIO) -> None:
         super().__init__(file)
@@ -69,6 +90,20 @@ class _Pickler(pickle.Pickler):
         if isinstance(value, (type, FunctionType, ModuleType, LostAnswer)) or type(value) is object:
             return self.shared.setdefault(value, len(self.shared))
         return None
+
+
+class _TimePickler(_Pickler):
+    """Refers to times by negative indexes."""
+
+    def __init__(self, file: BytesIO) -> None:
+        super().__init__(file)
+        self.times: list[object] = []
+
+    def persistent_id(self, value: object) -> int | None:
+        if isinstance(value, float | datetime) or (isinstance(value, int) and value >= MIN_TIMESTAMP):
+            self.times.append(value)
+            return -len(self.times)
+        return super().persistent_id(value)
 
 
 class _Unpickler(pickle.Unpickler):

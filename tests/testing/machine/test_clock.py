@@ -7,7 +7,7 @@ import re
 import threading
 import time
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from hypothesis import Phase, assume, given, settings
@@ -170,27 +170,66 @@ def test_model_can_judge_a_time_that_was_read_between_two_slow_parts(server_name
     assert run(Machine, [call("stamp")], closing={"stamp": {}})._palm_passed.undecided is None
 
 
-def test_renewal_of_an_overdue_key_needs_twice_the_tolerance():
+TIMES = {
+    "float": lambda now, seconds: now + seconds,
+    "int": lambda now, seconds: int(now) + seconds,
+    "datetime": lambda now, seconds: datetime.fromtimestamp(now, UTC) + timedelta(seconds=seconds),
+}
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("time_after", TIMES.values(), ids=TIMES)
+def test_each_renewal_has_the_whole_tolerance_and_no_more(time_after, is_silent):
     class Renews(Flag):
-        ttl_s = 55
+        ttl_s = 1000
 
         @palm.rpc
-        def is_set(self) -> bool:
-            return bool(self.redis.expire("flag", self.ttl_s))
+        def renew(self) -> int | None:
+            count = self.redis.incr("renewals")
+            return None if is_silent else count
 
-    class Sliding(Until):
+    class Sliding:
+        until, renewals = None, 0
+
+        def set(self, now):
+            self.until = time_after(now, 30)
+
         def is_set(self, now):
-            is_set = super().is_set(now)
-            self.until = now + 30 if is_set else 0
-            return is_set
+            return self.until is not None and time_after(now, 0) < self.until
 
-    def renew_twice(tolerance_s):
-        machine = variant(FlagMachine, server=Renews, model=Sliding, palm_tolerance_s=tolerance_s)
-        return run(machine, [call("set")], *[wait(54), calls(call("is_set"))] * 2, closing={})
+        def renew(self, now):
+            if not self.is_set(now):
+                return None
+            self.set(now)
+            self.renewals += 1
+            return None if is_silent else self.renewals
 
-    with pytest.raises(AssertionError, match="An expiry up to 1 min early or late"):
-        renew_twice(30)
-    assert renew_twice(60)._palm_passed.undecided is None
+    def read_after_renewals(last_wait_s):
+        strategies = dict.fromkeys(["set", "is_set", "renew"], servers.NOTHING)
+        machine = variant(FlagMachine, server=Renews, model=Sliding, calls=strategies, palm_tolerance_s=10)
+        renewals = [wait(38), calls(call("renew"))] * 4
+        return run(machine, [call("set")], *renewals, wait(last_wait_s), calls(call("is_set")), closing={})
+
+    assert read_after_renewals(38)._palm_passed.undecided is None
+    with pytest.raises(AssertionError, match=r"is_set\(\) gave True"):
+        read_after_renewals(42)
+
+
+def test_early_expiries_do_not_add_up_either():
+    class Cooldown(Flag):
+        @palm.rpc
+        def set(self) -> bool:
+            return bool(self.redis.set("flag", "", nx=True, ex=22))
+
+    class Once(Until):
+        def set(self, now):
+            if is_free := not self.is_set(now):
+                super().set(now)
+            return is_free
+
+    machine = variant(FlagMachine, server=Cooldown, model=Once, palm_tolerance_s=10)
+    state = run(machine, [call("set")], *[wait(22.5), calls(call("set"))] * 4, closing={})
+    assert [one.answer for one in state.palm_history] == [True] * 5 and state._palm_passed.undecided is None
 
 
 def test_lost_call_cannot_explain_a_key_that_never_expires():
