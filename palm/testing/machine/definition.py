@@ -10,12 +10,13 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
-from palm.errors import BadRequest, HandlerFailed, did_you_mean
+from palm.errors import BadRequest, did_you_mean
 from palm.messaging.remote import RemoteMethod, inspect_method
 from palm.payloads.codecs import encode_value, form_of_value
+from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.scenario.fault_names import as_action, as_fault
-from palm.sim.timeline.functions import error_classes_of, full_name_of
+from palm.testing.machine.allowed_errors import AllowedErrors
 from palm.testing.machine.clock import Clock
 from palm.testing.machine.earlier_results import references
 from palm.testing.machine.history import Call, arguments_of, describe
@@ -31,8 +32,6 @@ class Definition:
 
     Attributes:
         clock: The durations and the tolerance, or None if the machine has no `palm_durations`.
-        may_raise: The full names of the exceptions' classes, or the strings that the user has given.
-        may_raise_subclasses: The short names of those classes and of their subclasses.
     """
 
     def __init__(self, machine: Any) -> None:  # the class may lack any attribute
@@ -53,14 +52,18 @@ class Definition:
         self._delayed = machine.palm_delayed
         self._model_class = machine.model
         self.clock = self._read_clock(machine)
-        self._timed = set(filter(self._takes_now, calls)) if self.clock else set()
-        classes = machine.may_raise
-        classes = [classes] if isinstance(classes, type | str) else classes
-        self.may_raise = {kind if isinstance(kind, str) else full_name_of(kind) for kind in classes}
-        self.may_raise_subclasses = {name for kind in classes for name in _names_of(kind)}
+        self._timed: list[str] = list(filter(self._takes_now, calls))
+        self._allowed_errors = AllowedErrors(machine)
 
     def new_model(self) -> Model:
-        return Model(self._model_class, self._timed)
+        return Model(self._model_class, self._timed if self.clock else ())
+
+    def function_without_clock(self, without_field_now: Collection[str]) -> str | None:
+        """Return a function whose method in the model takes a `now` that neither a clock nor its payloads provide."""
+        for name in () if self.clock else self._timed:
+            if name in without_field_now or not self._may_have_field_now(name):
+                return name
+        return None
 
     def call(self, client: int, name: str, payload: object) -> Call:
         """Return a call that has not been made yet. Raises `BadRequest` if the server would refuse its payload."""
@@ -91,25 +94,15 @@ class Definition:
     def allows_error(self, call: Call) -> bool:
         """Whether `may_raise` allows the exception of a call that has failed."""
         assert call.error is not None, "the call has failed"
-        classes = set(error_classes_of(call.error))
-        if isinstance(call.error, HandlerFailed):
-            kind = call.error.kind
-            if call.runs and call.runs[-1].error_types[:1] == (kind,):
-                classes.update(call.runs[-1].error_classes)
-            elif kind == "TimeoutError":  # the function has not raised it, but has overrun its `timeout`
-                classes.update(error_classes_of(TimeoutError()))
-            elif kind in self.may_raise_subclasses:  # the timeline lacks the run, so only a name is known
-                return True
-        short_names = {name.rpartition(".")[2] for name in classes}
-        return not self.may_raise.isdisjoint(classes | short_names)
+        return self._allowed_errors.allows(call.error, call.runs[-1] if call.runs else None)
 
     def check_services(self, services: Collection[str]) -> None:
         if not services:
             raise BadRequest(f"{self._name}.faults has cut-service, but palm_setup has not declared any service")
 
     def delayed_servers(self, servers: Collection[str]) -> set[str]:
-        """Return the names in `palm_delayed`, which must be among those of the running servers."""
-        return self._read_names("palm_delayed", self._delayed, servers)
+        """Return the names of all the running servers, or those in `palm_delayed`, which must be among them."""
+        return set(servers) if self._delayed is None else self._read_names("palm_delayed", self._delayed, servers)
 
     def _read_clock(self, machine: Any) -> Clock | None:
         durations = machine.palm_durations
@@ -136,8 +129,15 @@ class Definition:
     def _takes_now(self, name: str) -> bool:
         parameters = parameters_of_model(self._model_class, name)
         if parameters[:1] == ["now"] and not self.unchecked_call(0, name, None).is_rpc:
+            if self.clock is None:
+                return False
             raise self._conflict_of_now(f"model has the method {name}, which gets its payload in the parameter `now`")
         return "now" in parameters
+
+    def _may_have_field_now(self, name: str) -> bool:
+        call = self.unchecked_call(0, name, None)
+        parameters = lazy_signature(call.function.signature.receiver).parameters.values() if call.is_rpc else ()
+        return any(one.name == "now" or one.kind is one.VAR_KEYWORD for one in parameters)
 
     def _conflict_of_now(self, finding: str) -> BadRequest:
         return BadRequest(
@@ -167,11 +167,3 @@ class Definition:
                     f"from {', '.join(known)}"
                 )
         return set(names)
-
-
-def _names_of(kind: type | str) -> list[str]:
-    """Return the names of a class and its subclasses."""
-    if isinstance(kind, str):
-        return [kind]
-    subclasses: list[type] = kind.__subclasses__()
-    return [kind.__name__, *(name for subclass in subclasses for name in _names_of(subclass))]

@@ -17,7 +17,8 @@ from hypothesis.vendor.pretty import pretty as pretty
 UUIDS_KEY = "hypothesis.strategies.uuids.generator"
 """The key of the shared generator by which `st.uuids` avoids duplicates."""
 _REGEX_KEY = "hypothesis.regex.group_cache"  # it is emptied for each string
-_RULE_MARKERS: dict[str, Any] = {"hypothesis_stateful_rule": rule, "hypothesis_stateful_initialize_rule": initialize}
+_INITIALIZE, _INVARIANT = "hypothesis_stateful_initialize_rule", "hypothesis_stateful_invariant"
+_RULE_MARKERS: dict[str, Any] = {"hypothesis_stateful_rule": rule, _INITIALIZE: initialize}
 _SEED, _BLOB = "_hypothesis_internal_use_seed", "_hypothesis_internal_use_reproduce_failure"
 
 
@@ -28,6 +29,22 @@ def is_abandoned() -> bool:
 
 def is_rule_or_invariant(method: object) -> bool:
     return any(name.startswith("hypothesis_stateful") for name in vars(method))
+
+
+def is_invariant(method: object) -> bool:
+    return hasattr(method, _INVARIANT)
+
+
+def initial_arguments(method: object) -> dict[str, st.SearchStrategy[Any]] | None:
+    """Return the strategies of an `@initialize` rule, or None for any other method."""
+    return dict(getattr(method, _INITIALIZE).arguments) if hasattr(method, _INITIALIZE) else None
+
+
+def may_run(state: object, name: str) -> bool:
+    """Whether the preconditions of a machine's rule or invariant hold."""
+    method = getattr(state, name)
+    marked = (getattr(method, marker) for marker in (*_RULE_MARKERS, _INVARIANT) if hasattr(method, marker))
+    return all(condition(state) for one in marked for condition in one.preconditions)
 
 
 def with_rule_of(method: object, function: Callable[..., None]) -> Callable[..., None]:

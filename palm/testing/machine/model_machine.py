@@ -15,6 +15,7 @@ from hypothesis.stateful import initialize, precondition, rule
 
 from palm.errors import BadRequest
 from palm.scenario.fault_names import as_fault
+from palm.search.blind_spots import REAL_SERVICE, blind_spots_of
 from palm.sim.history import Interval
 from palm.sim.kernel import NANOSECONDS
 from palm.testing import notes, rules
@@ -22,6 +23,7 @@ from palm.testing.machine.callers import Callers
 from palm.testing.machine.clock import LEAD_S, TOGETHER_NS, Clock, Instants
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.earlier_results import Result
+from palm.testing.machine.expiry_log import ExpiryLog
 from palm.testing.machine.history import Call, PastCall, tasks_beside
 from palm.testing.machine.hypothesis_internals import is_abandoned
 from palm.testing.machine.linearizability import TOO_MANY_STEPS, Undecided, Violation, judge_history
@@ -30,6 +32,7 @@ from palm.testing.machine.palm_machine import INDEX, SETTLE_S, PalmMachine, is_b
 from palm.testing.machine.planned_calls import PlannedCall, planned_calls
 from palm.testing.machine.report import (
     describe_error,
+    describe_expiry,
     describe_failed_start,
     describe_history,
     describe_violation,
@@ -37,9 +40,9 @@ from palm.testing.machine.report import (
 )
 from palm.testing.machine.search.driver import Search
 from palm.testing.machine.search.progress import Progress
-from palm.testing.machine.search.random_examples import rules_of
+from palm.testing.machine.search.steps import Step
 from palm.testing.machine.seeds import unmutated_seeds
-from palm.testing.machine.tally import first_fault_ns, real_service_caveats
+from palm.testing.machine.tally import first_fault_ns
 from palm.testing.machine.waits import NotIdle, Wait
 from palm.testing.simulate import Simulation
 
@@ -51,6 +54,10 @@ MAX_FINISH_S = 60
 """The longest wait for functions whose callers no longer wait for them. It outlasts the longest delay."""
 MAX_PROBED_STATES = 20
 """How many states of the model a closing call is tried on, to tell whether it reads or writes."""
+MAX_RESTARTS = 3
+"""How often an instance is restarted after all faults have ended. A dead instance's lock may still fail its start."""
+EXAMPLES_FOR_DURATIONS = 20
+"""How many examples look for the durations that a machine lacks. Some functions set an expiry only on a rare path."""
 MAX_EMPTY_BUNDLES = 40
 """How many examples may be discarded for an empty bundle before any has begun. Hypothesis gives up after 50."""
 
@@ -86,11 +93,12 @@ class ModelMachine(PalmMachine):
         palm_sweep: Whether `TestCase` tries faults at each commit and send after the random examples. Defaults to True.
         palm_at_most_once: If True, the functions in `calls` get the option `at_most_once` and no `retries`, so that
             PALM never runs one again for the same call.
-        palm_delayed: The names of servers that `palm_setup` starts and `server` calls. Their writes are slowed and
-            delayed like its own, so that their races show. They are never killed or frozen.
+        palm_delayed: The names of the servers from `palm_setup` whose writes are slowed and delayed like those of
+            `server`, so that their races show. The default, None, means all. They are never killed or frozen.
         palm_durations: The durations after which things expire, as seconds or `timedelta`. If there are any, the
             examples wait for them, and a model's method with a parameter `now` gets the `time.time()` of its call.
-        palm_tolerance_s: By how many seconds an expiry may be late or early. Defaults to 1, but a cleanup needs more.
+            Such a method is refused without them.
+        palm_tolerance_s: By how many seconds each expiry may be late or early. Defaults to 1. A cleanup needs more.
         palm_history: For `judge`, all calls in the order of their starts, including the final ones. Each is a named
             tuple of `function`, `payload` and `answer`, which is the result, an `ApplicationError` or a `LostAnswer`.
             Its `has_answer` is False for a `LostAnswer`, and its `has_result` is True only for a result.
@@ -120,11 +128,10 @@ class ModelMachine(PalmMachine):
     calls: ClassVar[Mapping[str, st.SearchStrategy[Any]]]
     faults: ClassVar[Collection[str]] = ("kill", "pause", "delay", "cut")
     repeats: ClassVar[Collection[str]] = ()
-    may_raise: ClassVar[Collection[type[BaseException] | str]] = ()
     timeout_s: ClassVar[float] = 30.0  # longer than PALM's recovery from one fault, shorter than the longest delay
     palm_sweep: ClassVar[bool] = True
     palm_at_most_once: ClassVar[bool] = False
-    palm_delayed: ClassVar[Collection[str]] = ()
+    palm_delayed: ClassVar[Collection[str] | None] = None
     palm_durations: ClassVar[Collection[float | timedelta]] = ()
     palm_tolerance_s: ClassVar[float] = 1.0
     palm_history: Sequence[PastCall] = ()
@@ -133,8 +140,9 @@ class ModelMachine(PalmMachine):
     _palm_is_searched = False
     """Whether a `Search` runs this example. It then does the counting and the reporting."""
     _palm_passed: Passed | None = None
+    _palm_on_pass: Callable[[list[Step], Passed], None] | None = None
+    """Set if Hypothesis runs this example rule by rule for a `Search`, which gets the steps that have made calls."""
     __tally: ClassVar[ModelTally]
-    __progress: ClassVar[Progress | None] = None
     __has_shown_failure: ClassVar[bool]
     __empty_bundles: ClassVar[int | None]
     """The number of examples that were discarded for an empty bundle, or None once an example has begun."""
@@ -146,21 +154,16 @@ class ModelMachine(PalmMachine):
         super().__init_subclass__(**rest)
         cls.TestCase.settings = settings(cls.TestCase.settings, stateful_step_count=4, report_multiple_bugs=False)
         cls.__tally, cls.__has_shown_failure, cls.__empty_bundles = ModelTally(cls), False, 0
-        run_rules = cls.TestCase.runTest
 
-        @wraps(run_rules)
+        @wraps(cls.TestCase.runTest)
         def run_test(case: Any) -> None:
             __tracebackhide__ = True
             Definition(cls)
-            progress = Progress(cls.__name__)
+            cls.__tally, progress = ModelTally(cls), Progress(cls.__name__)
             try:
-                if _own_steps(cls):
-                    cls.__progress = progress
-                    run_rules(case)
-                else:
-                    Search(cls, case.settings, progress).run()
+                Search(cls, case.settings, progress, cls.__tally).run()
             finally:
-                cls.__progress = None
+                cls.__tally = ModelTally(cls)
                 progress.clear()
 
         cls.TestCase.runTest = run_test  # type: ignore[method-assign, assignment]  # it is generated
@@ -170,6 +173,11 @@ class ModelMachine(PalmMachine):
         self.__definition = Definition(type(self))
         self._palm_clock: Clock | None = self.__definition.clock
         self.__model = self.__definition.new_model()
+        self.__totals = self.__tally if currently_in_test_context() else ModelTally(type(self))
+        """Pasted steps are a test of their own."""
+        self.__needs_clock = self.__definition.function_without_clock(self.__totals.without_field_now)
+        self.__expiries = ExpiryLog()
+        self.__steps: list[Step] = []
         self.__callers: Callers | None = None
         self.__waited_until_ns = 0
         self.__recovered_at_ns = -1
@@ -188,6 +196,10 @@ class ModelMachine(PalmMachine):
         """Internal: the placeholder that `result_of` generates, as it appears in the steps of a failure."""
         return Result(function, field, index)
 
+    def palm_end_with(self, closing: Mapping[str, Any]) -> None:
+        """Internal: set the payloads of the final calls. It is a step of the sweep if `begin` is the user's own."""
+        self.__closing = [self.__definition.call(0, *item) for item in closing.items()]
+
     def bundle(self, name: str) -> Any:
         """Internal: return the values of a bundle. A strategy that has an alternative to an empty one does work."""
         values, cls = super().bundle(name), type(self)
@@ -202,6 +214,12 @@ class ModelMachine(PalmMachine):
 
     def _palm_serve(self, sim: Simulation, name: str) -> None:
         sim.timeline.has_model = True
+        if currently_in_test_context() and Phase.generate in settings().phases:
+            # Any random example may be the first to reach a write from C. Files are still compared after the stop.
+            sim.real_io.follow_calls()
+            sim.real_io.stop_following_calls()
+        if self._palm_clock is None:
+            self.__expiries.start()
         if self.palm_at_most_once:
             sim.cluster.at_most_once[name] = set(self.calls)
         super()._palm_serve(sim, name)
@@ -226,7 +244,8 @@ class ModelMachine(PalmMachine):
         type(self).__empty_bundles = None
         if currently_in_test_context():  # a report shows the output of one example
             notes.swap_output(notes.Output())
-        self.__closing = [self.__definition.call(0, *item) for item in (closing or {}).items()]
+        self.palm_end_with(closing or {})
+        self.__steps.append(("begin", {"closing": closing or {}}))
         super().begin(seed)
         if "cut-service" in self.faults:
             self.__definition.check_services(self._sim.services.names)
@@ -243,6 +262,9 @@ class ModelMachine(PalmMachine):
     def make_calls(self, calls: Sequence[PlannedCall]) -> None:
         """Internal: the Hypothesis rule that starts calls. Later rules' faults can hit them too."""
         assert self.__callers is not None, "rules run after `begin`"
+        self.__steps.append(("make_calls", {"calls": calls}))
+        if self.__needs_clock:  # a delay would shorten an expiry that is set to a point in time
+            calls = [(*call[:3], None) for call in calls]
         planned = [(self.__definition.call(client, name, payload), fault) for client, name, payload, fault in calls]
         self.__callers.start(planned, self.palm_headers)
         self._step()
@@ -311,6 +333,7 @@ class ModelMachine(PalmMachine):
             sim.idle_time.run(min(until_ns, recovered_ns))
             if recovered_ns <= until_ns:
                 self.__recovered_at_ns = recovered_ns
+                self.__restart_failed_starts(sim, until_ns)
 
     def __wait_for_write(self, wait: Wait, positions: Mapping[str, int], until_ns: int) -> None:
         injector = self._palm_injector
@@ -325,17 +348,19 @@ class ModelMachine(PalmMachine):
     def teardown(self) -> None:
         """Internal: undo all faults, make the closing calls, and judge the history."""
         __tracebackhide__ = True
-        cls = type(self)
+        cls, sim = type(self), self.sim
         try:
             super().teardown()
         except AssertionError as error:
+            if sim is not None and (reached := self.__expiries.reached(sim.timeline)):
+                error.args = (f"{describe_expiry(reached)}\n{error}",)
             will_shrink = currently_in_test_context() and Phase.shrink in settings().phases
             if will_shrink and not self._palm_is_searched and not cls.__has_shown_failure:
                 cls.__has_shown_failure = True
                 show_first_failure(cls.__name__, error)
             raise
-        if cls.__progress is not None:
-            cls.__progress.show(f"example {cls.__tally.examples:,}")
+        finally:
+            self.__expiries.stop()
 
     def _palm_finish(self, sim: Simulation) -> None:
         __tracebackhide__ = True
@@ -343,6 +368,11 @@ class ModelMachine(PalmMachine):
             return
         callers, steps_ended_s = self.__callers, sim.now
         self.__finish_calls(sim, callers)
+        if self.__needs_clock:
+            self.__make_closing_calls(callers, self.__closing_calls(callers))
+            examples = min(EXAMPLES_FOR_DURATIONS, settings().max_examples) if currently_in_test_context() else 1
+            self.__totals.note_missing_clock(self.__needs_clock, self.__expiries.durations_s, examples)
+            return
         self.__check(sim, callers.history)  # a failure that is already there needs no closing calls
         self._palm_injector.cancel_pending()
         if first_fault_ns(sim.timeline) < inf:
@@ -359,12 +389,14 @@ class ModelMachine(PalmMachine):
         except AssertionError as error:
             error.add_note(describe_history(callers.history, sim.timeline))
             raise
-        caveats = _caveats(sim, self._palm_injector.undelayed_writers(), self._palm_clock)
+        caveats = _caveats(sim, self._palm_clock)
         writes = self._palm_injector.watched_writes
         self._palm_passed = Passed(
             callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, caveats, writes
         )
-        if not self._palm_is_searched:
+        if self._palm_on_pass is not None:
+            self._palm_on_pass(self.__steps, self._palm_passed)
+        elif not self._palm_is_searched:
             self.__count(self._palm_passed)
 
     def __finish_calls(self, sim: Simulation, callers: Callers) -> None:
@@ -386,7 +418,18 @@ class ModelMachine(PalmMachine):
         sim.idle_time.run(round((sim.now + MAX_FINISH_S) * NANOSECONDS), lambda: not sim.timeline.running)
         callers.disconnect()  # their heartbeats would be most of the cost of the wait
         sim.run(SETTLE_S)  # a dead instance's lock may have to expire
+        self.__restart_failed_starts(sim)
         self.__recovered_at_ns = sim.cluster.world.kernel.now
+
+    def __restart_failed_starts(self, sim: Simulation, until_ns: float = inf) -> None:
+        """A fault may have hit an instance while it started, and a process supervisor would try again."""
+        for _ in range(MAX_RESTARTS):
+            if not (failed := sim.cluster.failed_starts()):
+                return
+            for instance in failed:
+                instance.refused = None
+                sim.cluster.start(instance)
+            sim.idle_time.run(round(min(until_ns, (sim.now + SETTLE_S) * NANOSECONDS)))
 
     def __closing_calls(self, callers: Callers) -> list[Call]:
         """Reads go first, because a write could erase the damage."""
@@ -405,6 +448,10 @@ class ModelMachine(PalmMachine):
 
     def __check(self, sim: Simulation, history: list[Call]) -> Undecided | None:
         __tracebackhide__ = True
+        spots = blind_spots_of(sim.real_io.found.values())
+        is_search = currently_in_test_context() and bool(self._palm_step_fault_kinds())
+        self.__totals.add_blind_spots(spot for spot in spots if is_search or spot.cause == REAL_SERVICE)
+        self.__totals.refuse_blind_pass([REAL_SERVICE])  # data from earlier examples would be blamed on the server
         for call in history:
             # Explanations name a run by its payload, which several functions may share.
             for run in call.attempts:
@@ -430,16 +477,17 @@ class ModelMachine(PalmMachine):
         raise AssertionError(describe_violation(verdict, history, sim.timeline))
 
     def __count(self, example: Passed) -> None:
-        """Count an example that Hypothesis has run rule by rule, or whose steps were pasted into a test."""
+        """Count an example of `run_state_machine_as_test`, or one whose steps were pasted into a test."""
+        __tracebackhide__ = True
         if currently_in_test_context():
             reason = "run_state_machine_as_test cannot make one: use the machine's TestCase"
-            if own := _own_steps(type(self)):
-                reason = f"the machine has its own rules or steps ({', '.join(own)})"
-            self.__tally.sweep = f"there was no sweep, because {reason}"
-        self.__tally.add(example)
+            self.__totals.sweep = f"there was no sweep, because {reason}"
+        self.__totals.add(example)
+        if not currently_in_test_context() or self._palm_has_seen_enough():
+            self.__totals.refuse_blind_pass()
 
     def _palm_has_seen_enough(self) -> bool:
-        is_counted = currently_in_test_context() and not self._palm_is_searched
+        is_counted = currently_in_test_context() and not self._palm_is_searched and self._palm_on_pass is None
         return is_counted and self.__tally.examples >= settings().max_examples
 
     @classmethod
@@ -447,20 +495,11 @@ class ModelMachine(PalmMachine):
         cls.__tally.warn_if_weak()
 
 
-def _own_steps(machine: type[ModelMachine]) -> list[str]:
-    """Return the user's methods that run between the rules. Plain steps cannot stand for an example that has any."""
-    names = dict.fromkeys([*rules_of(machine), "begin", "teardown"])
-    return [name for name in names if not is_built_in(getattr(machine, name))]
-
-
-def _caveats(sim: Simulation, undelayed_writers: Collection[str], clock: Clock | None) -> dict[str, str]:
-    caveats = real_service_caveats(sim.real_io)
+def _caveats(sim: Simulation, clock: Clock | None) -> dict[str, str]:
+    caveats = {}
     for instance in sim.cluster.all_instances:
         if instance.refused is not None:  # the machine has restarted it, which would hide that
             caveats["failed start"] = f"{instance.name} failed to start: {instance.refused}"
-    for server in sorted(undelayed_writers):
-        advice = f"unless it is a fake, add {server!r} to palm_delayed"
-        caveats[f"undelayed {server}"] = f"the called server {server} wrote, but its races were not tested: {advice}"
     if clock and clock.tolerance_s >= clock.durations_s[0]:
         caveats["tolerance"] = (
             f"a palm_tolerance_s of {clock.tolerance_s:g} also excuses an immediate expiry of what should last "

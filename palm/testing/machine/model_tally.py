@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from palm.errors import BadRequest
+from palm.search.blind_spots import CAUSES, UNDECIDED, BlindSpot, refuse_blind_pass
 from palm.sim.timeline.model import Step, Timeline
 from palm.testing import notes
 from palm.testing.machine.earlier_results import NoField, NoResult
+from palm.testing.machine.expiry_log import durations_line
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.linearizability import Undecided
 from palm.testing.machine.model import Model
@@ -49,9 +52,13 @@ class ModelTally:
         succeeded: The functions that have returned a result.
         last_errors: The latest error of each function.
         sweep: The part of the summary that describes the sweep.
+        blind_spots: The first one of each cause, in any run.
+        without_field_now: The functions whose sampled payloads all lack the field `now`.
+        lacks_clock: Whether the model takes `now` although the machine has no `palm_durations`.
+        durations_s: In that case, how often each duration was set.
     """
 
-    machine: type
+    machine: Any  # a subclass of `ModelMachine`, whose module imports this one
     examples: int = 0
     calls: int = 0
     failed: int = 0
@@ -62,6 +69,10 @@ class ModelTally:
     left_out: dict[str, NoResult] = field(default_factory=dict)
     caveats: dict[str, str] = field(default_factory=dict)
     sweep: str = ""
+    blind_spots: dict[str, BlindSpot] = field(default_factory=dict)
+    without_field_now: set[str] = field(default_factory=set)
+    lacks_clock: bool = False
+    durations_s: Counter[float] = field(default_factory=Counter)
 
     def add(self, example: Passed) -> None:
         self.examples += 1
@@ -100,13 +111,36 @@ class ModelTally:
         made = self.succeeded.union(self.last_errors)
         return {name: reason for name, reason in self.left_out.items() if name not in made}
 
-    def warn_if_weak(self) -> None:
-        for text in self._weaknesses():
-            warnings.warn(text, WeakTestWarning, stacklevel=2)
+    def add_blind_spots(self, spots: Iterable[BlindSpot]) -> None:
+        for spot in spots:
+            self.blind_spots.setdefault(spot.cause, spot)
 
-    def _weaknesses(self) -> Iterator[str]:
+    def refuse_blind_pass(self, causes: Collection[str] = CAUSES) -> None:
+        """Fail the test if one of these causes makes it inconclusive. Any later example fails in the same way."""
+        __tracebackhide__ = True
+        if UNDECIDED in causes and self.undecided.total() > self.examples / 2:
+            count, [(reason, _)] = self.undecided.total(), self.undecided.most_common(1)
+            text = f"{count:,} of {self.examples:,} histories were not checked, mostly ones that {reason}"
+            self.add_blind_spots([BlindSpot(UNDECIDED, text)])
+        spots = [spot for cause, spot in self.blind_spots.items() if cause in causes]
+        refuse_blind_pass(spots, self.machine.palm_allow_blind, "palm_allow_blind = {}")
+
+    def note_missing_clock(self, function: str, durations_s: Counter[float], examples: int) -> None:
+        """Add the durations of an example that cannot be judged. Raises `BadRequest` after that many examples."""
+        __tracebackhide__ = True
+        self.examples, self.lacks_clock = self.examples + 1, True
+        self.durations_s += durations_s
+        if self.examples < examples:
+            return
+        name, line = self.machine.__name__, durations_line(self.durations_s)
+        found = "The simulator saw these" if self.durations_s else "The simulator saw no expiry, so list the"
+        raise BadRequest(
+            f"{self.machine.model.__name__}.{function} takes `now`, but a model gets the time only if its machine says "
+            f"when things expire. {found} durations in seconds. Add this line to {name}:\n\n    {line}"
+        )
+
+    def warn_if_weak(self) -> None:
         for name, error in (self.left_out | self.last_errors).items():
             if name not in self.succeeded:
-                yield f"{name} never succeeded, so its results were not checked: {error}"
-        if self.undecided.total() > self.examples / 2:
-            yield f"most histories were not checked, because they are ones that {self.undecided.most_common()[0][0]}"
+                text = f"{name} never succeeded, so its results were not checked: {error}"
+                warnings.warn(text, WeakTestWarning, stacklevel=2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from palm.sim.timeline.explain import explain
 from palm.sim.timeline.model import Timeline
 from palm.sim.user_code.user_files import describe_error as describe_exception
 from palm.testing import notes
+from palm.testing.machine.expiry_log import Expiry, durations_line
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.linearizability import Violation
 from palm.testing.machine.short_values import ShortValues
@@ -73,6 +75,17 @@ def describe_history(history: Sequence[Call], timeline: Timeline) -> str:
     rows, limit = _rows(None, history, timeline), _max_rows(history)
     more = [f"          ({len(rows) - limit} later rows)"] if len(rows) > limit else []
     return "\n".join(["", *_table(rows[:limit], history), *more, ""])
+
+
+def describe_expiry(reached: Sequence[Expiry]) -> str:
+    """Return the first lines of the report of a machine that has no clock, although something has expired."""
+    event, duration_s = reached[0]
+    after = f" after {_describe_duration(round(duration_s * NANOSECONDS))}" if duration_s else ""
+    line = durations_line(Counter(expiry.duration_s for expiry in reached if expiry.duration_s))
+    return (
+        f"The model has no clock, but {event}{after} in this example, so the server may be right.\n"
+        f"If that affects the answers, give the model's methods a parameter `now`, and add `{line}` to the machine."
+    )
 
 
 def show_first_failure(machine: str, error: BaseException) -> None:

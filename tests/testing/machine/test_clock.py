@@ -13,13 +13,14 @@ import pytest
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
+from hypothesis.stateful import rule
 
 import palm
-from palm.errors import BadRequest
+from palm.errors import BadRequest, HarnessError
 from palm.testing import ModelMachine, notes
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.search import driver
-from palm.testing.machine.search.random_examples import rules_of
+from palm.testing.machine.search.own_steps import rules_of
 from tests.support.examples import sampled
 from tests.testing.machine import timed_servers as servers
 from tests.testing.machine.test_model_machine import KvUnderFaults, generate, machine_with, run
@@ -298,36 +299,111 @@ def test_history_that_is_too_large_to_refute_is_undecided():
             return True
 
     machine = variant(servers.WindowMachine, server=Lenient, model=Log)
-    assert "too large" in run(machine, [call("hit", "a")] * 15, closing={"hit": "a"})._palm_passed.undecided.reason
+    with pytest.raises(HarnessError, match="too large to decide"):
+        run(machine, [call("hit", "a")] * 15, closing={"hit": "a"})
 
 
 # -- the definition ---------------------------------------------------------------------------------------------------
 
 
-def test_without_durations_now_is_an_ordinary_parameter():
+def test_without_durations_now_can_be_a_field_of_the_payload():
     class Echo:
         @palm.rpc
-        def echo(self, now: int) -> int:
+        def echo(self, now: int = 7) -> int:
             return now
-
-        @palm.rpc
-        def default(self) -> int:
-            return 7
 
     class Model:
-        def echo(self, now):
+        def echo(self, now=7):
             return now
 
-        def default(self, now=7):
-            return now
-
-    strategies = {"echo": st.just({"now": 3}), "default": servers.NOTHING}
-    untimed = variant(FlagMachine, server=Echo, model=Model, calls=strategies, palm_durations=())
-    state = run(untimed, [], closing={"echo": {"now": 3}, "default": {}})
-    assert sorted(one.answer for one in state.palm_history) == [3, 3, 7, 7]
+    untimed = variant(FlagMachine, server=Echo, model=Model, calls={"echo": st.just({"now": 3})}, palm_durations=())
+    assert "2 examples" in search(untimed, max_examples=2)
     assert list(rules_of(untimed)) == list(rules_of(KvUnderFaults))
+    with pytest.raises(BadRequest, match=r"Model.echo takes `now`(?s:.*)saw no expiry(?s:.*)durations = \[\.\.\.\]"):
+        search(variant(untimed, calls={"echo": servers.NOTHING}), max_examples=2)
     with pytest.raises(BadRequest, match=r"calls\['echo'\] generated a payload with the field `now`. That conflicts"):
         run(variant(untimed, palm_durations=[30]), [], closing={"echo": {"now": 3}})
+
+
+@pytest.mark.parametrize(
+    ("machine", "durations"),
+    [(FlagMachine, 30), (servers.BucketMachine, "..."), (servers.CodeMachine, 300), (servers.TaskMachine, 2_592_000)],
+)
+@pytest.mark.parametrize("own", [{}, {"idle": rule()(lambda self: None)}])
+def test_model_that_takes_now_without_durations_is_refused_with_the_line_to_add(machine, durations, own):
+    with pytest.raises(BadRequest, match="takes `now`") as raised:
+        search(variant(machine, palm_durations=(), **own), max_examples=2, phases=[Phase.generate])
+    assert str(raised.value).endswith(f"Machine:\n\n    palm_durations = [{durations}]")
+
+
+class ShortFlag(Flag):
+    ttl_s = 5
+
+
+class InAScript(Flag):
+    @palm.rpc
+    def set(self) -> None:
+        self.redis.eval("redis.call('incr', 'flag') redis.call('expireat', 'flag', ARGV[1])", 0, int(time.time()) + 12)
+
+
+class InTheStore(palm.RegisteredServer):
+    @palm.rpc
+    def set(self) -> None:
+        self.store.put("flag", b"", ttl=5)
+
+    @palm.rpc
+    def is_set(self) -> bool:
+        return self.store.get("flag") is not None
+
+
+class WithATask(InTheStore):
+    def set(self) -> None:
+        self.store.put("flag", b"")
+        self.enqueue(type(self).clear, {}, delay=5)
+
+    @palm.rpc
+    def clear(self) -> None:
+        self.store.delete("flag")
+
+
+class Forever:
+    value = False
+
+    def set(self):
+        self.value = True
+
+    def is_set(self):
+        return self.value
+
+
+@pytest.mark.parametrize(
+    ("server", "event", "seconds"),
+    [
+        (ShortFlag, "the Redis key 'flag' expired", 5),
+        (InAScript, "the Redis key 'flag' expired", 12),
+        (InTheStore, "the store's key 'flag' expired", 5),
+        (WithATask, "the delayed task with_a_task.clear ran", 5),
+    ],
+)
+def test_report_of_a_model_without_a_clock_begins_with_the_expiry(server, event, seconds):
+    machine = variant(FlagMachine, server=server, model=Forever, palm_durations=())
+    message = (
+        rf"^The model has no clock, but {event} after {seconds} s.*\n.*durations = \[{seconds}\].*\nis_set\(\) gave"
+    )
+    with pytest.raises(AssertionError, match=message):
+        run(machine, [call("set")], lambda state: state.advance(20), closing=FLAG_CLOSING)
+
+
+def test_report_omits_an_expiry_that_was_not_reached():
+    class Deletes(ShortFlag):
+        @palm.rpc
+        def set(self) -> None:
+            super().set()
+            self.redis.delete("flag")
+
+    machine = variant(FlagMachine, server=Deletes, model=Forever, palm_durations=())
+    with pytest.raises(AssertionError, match=r"^is_set\(\) gave"):
+        run(machine, [call("set")], lambda state: state.advance(20), closing=FLAG_CLOSING)
 
 
 def test_field_now_of_a_dataclass_is_a_conflict_too():
@@ -562,6 +638,32 @@ def test_sweep_finds_a_renewal_that_revives_a_key(attributes):
     strategies = dict.fromkeys(["set", "is_set", "is_new", "touch"], st.just("a"))
     machine = variant(FlagMachine, server=Revives, model=Keys, calls=strategies, **attributes)
     expiry_failure(machine, [("set", "a")], dict.fromkeys(strategies, "a"))
+
+
+@pytest.mark.parametrize(("revives_at", "first"), [(1, []), (3, ["2", "2", "2"])])
+def test_sweep_finds_a_wrong_guess_that_revives_a_code(revives_at, first):
+    """The model suggests the first wrong guess, but only an example can reach the path of the third."""
+
+    class Guesses(servers.OnRedis):
+        def send(self, code: str) -> None:
+            self.redis.set("code", f"{code} 0", ex=30)
+
+        def verify(self, code: str) -> bool:
+            right, _, guesses = (self.redis.get("code") or b"").decode().partition(" ")
+            if right and code != right and int(guesses) + 1 == revives_at:
+                self.redis.set("code", f"{right} {revives_at}", keepttl=True)
+            elif right and code != right:
+                self.redis.set("code", f"{right} {int(guesses) + 1}", keepttl=True, xx=True)
+            return code == right
+
+    class Code(servers.Code):
+        def send(self, code, now):
+            self.code, self.until = code, now + 30
+
+    strategies = {"send": st.just("1"), "verify": st.sampled_from("12")}
+    machine = variant(FlagMachine, server=Guesses, model=Code, calls=strategies)
+    calls = [("send", "1"), *(("verify", code) for code in first)]
+    assert "verify('1') gave True" in str(expiry_failure(machine, calls, dict.fromkeys(strategies, "1")).error)
 
 
 def test_default_that_a_model_assigns_again_is_not_a_change():

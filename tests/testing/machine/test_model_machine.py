@@ -11,7 +11,7 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import rule, run_state_machine_as_test
 
-from palm.errors import BadRequest
+from palm.errors import BadRequest, HarnessError
 from palm.testing import ModelMachine, WeakTestWarning, notes
 from tests.support.users_project import command
 from tests.testing.machine import model_servers as servers
@@ -344,17 +344,24 @@ def test_function_that_never_succeeded_gives_a_warning(user, is_test_case):
     assert texts == (set() if user == "ann" else {warning})
 
 
-def test_summary_counts_undecided_histories(monkeypatch):
+@pytest.mark.parametrize("is_test_case", [True, False])
+def test_mostly_undecided_histories_are_inconclusive_unless_accepted(monkeypatch, is_test_case):
+    def check(**attributes):
+        machine = machine_with(faults=(), **attributes)
+        machine.TestCase.settings = settings(machine.TestCase.settings, max_examples=2)
+        machine.TestCase().debug() if is_test_case else generate(machine, 2)
+
     monkeypatch.setattr("palm.testing.machine.linearizability.STEPS", 1)
-    with pytest.warns(WeakTestWarning, match="most histories were not checked"):
-        generate(machine_with(faults=()), 2)
+    with pytest.raises(HarnessError, match=r'inconclusive: 2 of 2 .* too large .*palm_allow_blind = \["undecided"\]'):
+        check()
+    check(palm_allow_blind=["undecided"])
     assert notes.take_notes()[-1].endswith("histories that were too large to decide: 2")
 
 
-def test_example_with_more_operations_than_the_timeline_holds_is_counted(monkeypatch):
+def test_example_with_more_operations_than_the_timeline_holds_is_undecided(monkeypatch):
     monkeypatch.setattr("palm.sim.timeline.model.MAX_STEPS", 3)
-    run(machine_with(server=servers.RaisingKv, may_raise={OSError}), [write(1), write(-1)])
-    assert notes.take_notes()[-1].endswith("and so lacked some faults: 1")
+    with pytest.raises(HarnessError, match="1 of 1 histories .* and so lacked some faults"):
+        run(machine_with(server=servers.RaisingKv, may_raise={OSError}), [write(1), write(-1)])
 
 
 PROJECT = """

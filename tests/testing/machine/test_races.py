@@ -310,7 +310,6 @@ class Series:
 class InvoicesUnderFaults(ModelMachine):
     server, model, numbers = servers.Invoices, Series, servers.Numbers
     calls = {"issue": st.fixed_dictionaries({"name": st.sampled_from("abc")})}
-    palm_delayed = {"numbers"}
 
     def palm_setup(self, sim):
         sim.serve(self.numbers, name="numbers", instances=2)
@@ -336,12 +335,24 @@ def test_delayed_server_gets_only_delays_and_a_correct_one_passes(number):
         )
 
     machine = variant(InvoicesUnderFaults, numbers=fixed(servers.Numbers), judge=judge)
-    summary = search(seed(number)(machine), max_examples=12)
+    search(seed(number)(machine), max_examples=12)
     assert faults and all("delay" in fault or "held" in fault for fault in faults), faults
-    assert "palm_delayed" not in summary
 
 
-def test_called_server_is_left_alone_without_the_option_and_the_summary_names_it():
+def test_fake_that_keeps_its_data_in_memory_raises_no_false_alarm():
+    class FakeNumbers(servers.Numbers):
+        def __init__(self):
+            self.series = Series()
+
+        def assign(self, document: str) -> int:
+            self.store.put("last", document.encode())
+            return self.series.issue(document)
+
+    machine = variant(InvoicesUnderFaults, palm_setup=lambda _, sim: sim.serve(FakeNumbers, name="numbers"))
+    assert re.search(r"the sweep tried [1-9]", search(machine, max_examples=4, database=None))
+
+
+def test_called_server_is_left_alone_if_palm_delayed_omits_it():
     durations = set()
 
     def judge(self, sent, results):
@@ -350,8 +361,7 @@ def test_called_server_is_left_alone_without_the_option_and_the_summary_names_it
         durations.update(step.done_ns - step.at_ns for step in steps if step.writes)
 
     machine = variant(InvoicesUnderFaults, numbers=fixed(servers.Numbers), palm_delayed=(), judge=judge)
-    summary = search(machine, max_examples=4)
-    assert "the called server numbers wrote" in summary and "add 'numbers' to palm_delayed" in summary
+    search(machine, max_examples=4)
     assert min(durations) < 20_000_000
 
 

@@ -21,7 +21,7 @@ import pytest
 from hypothesis import Phase, assume, event, given, note, seed, settings, target
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
-from hypothesis.stateful import rule
+from hypothesis.stateful import initialize
 
 import palm
 from palm.testing import ModelMachine, notes, result_of
@@ -510,7 +510,7 @@ def test_default_settings_run_every_example_before_a_large_sweep(monkeypatch):
         ({"palm_sweep": False}, "palm_sweep is False"),
         ({"calls": {"write": st.runner().map(lambda machine: {"value": id(machine)})}}, "a strategy in `calls` needs"),
         ({"faults": ["cut"]}, "the machine has none of the faults"),
-        ({"deploy": rule()(lambda self: None)}, "the machine has its own rules or steps (deploy)"),
+        ({"fill": initialize(data=st.data())(lambda self, data: None)}, "the arguments of the machine's own fill"),
     ],
 )
 def test_summary_says_why_there_was_no_sweep(attributes, reason):

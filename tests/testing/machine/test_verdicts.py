@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import ctypes
 import socket
 from itertools import permutations
 
 import pytest
-from hypothesis import given
+import redis
+from hypothesis import Phase, given
 from hypothesis import strategies as st
+from hypothesis.stateful import rule
 
-from palm.testing import LostAnswer, notes
+from palm.errors import HarnessError
+from palm.testing import LostAnswer
 from palm.testing.machine.short_values import shorten
 from tests.support.users_project import command
 from tests.testing.machine import model_servers as servers
 from tests.testing.machine.test_model_machine import LATE_WRITE, PROJECT, Register, machine_with, read, run, write
+from tests.testing.machine.test_search import search
 
 
 class Sum(Register):
@@ -94,14 +99,45 @@ def test_failed_start_is_the_finding():
         run(machine_with(server=servers.UnstartableKv), [write(1)], closing={"read": {}})
 
 
-def test_summary_says_that_races_in_a_real_service_were_not_tested(monkeypatch):
+@pytest.mark.parametrize("failures", [1, 3])
+def test_instance_whose_start_a_fault_has_failed_is_restarted(failures):
+    class TakesALock(servers.Kv):
+        def on_start(self):
+            if not redis.Redis(host="cache").set("migrating", "", nx=True, ex=10 * failures):
+                raise servers.Deadlock
+
+    machine = machine_with(server=TakesALock, instances=1, palm_setup=lambda _, sim: sim.redis("redis://cache"))
+    assert all(call.has_result for call in run(machine, [write(1)], lambda state: state.restart(0)).palm_history)
+
+
+@pytest.mark.parametrize("own", [{}, {"idle": rule()(lambda self: None)}])
+def test_real_service_is_inconclusive_unless_accepted(monkeypatch, own):
     with socket.create_server(("127.0.0.1", 0)) as service:
         port = service.getsockname()[1]
         monkeypatch.setenv("REAL_PORT", str(port))
-        with pytest.warns(RuntimeWarning, match="reached outside"):
-            run(machine_with(server=servers.RealSocketKv), [])
-    summary = notes.take_notes()[-1]
-    assert "races in a real service were not tested" in summary and f"127.0.0.1:{port}" in summary
+        machine = machine_with(server=servers.RealSocketKv, **own)
+        message = rf'inconclusive: .*127.0.0.1:{port}.*`palm_allow_blind = \["real-service"\]`'
+        with pytest.raises(HarnessError, match=message):
+            run(machine, [])
+        with pytest.raises(HarnessError, match=message):
+            search(machine, phases=[Phase.generate])
+        run(machine_with(server=servers.RealSocketKv, palm_allow_blind=["real-service"]), [])
+
+
+def test_write_from_c_on_any_path_makes_a_search_inconclusive_unless_accepted():
+    class WritesFromC(servers.Kv):
+        def write(self, value: int) -> None:
+            if value:  # not in the first example
+                libc = ctypes.CDLL(None)
+                descriptor = libc.creat(b"backup", 0o600)
+                libc.write(descriptor, b"%d" % value, 1)
+                libc.close(descriptor)
+            super().write(value)
+
+    attributes = {"server": WritesFromC, "faults": ["delay"], "palm_sweep": False, "palm_setup": lambda *_: None}
+    with pytest.raises(HarnessError, match=r'inconclusive: .*backup.*`palm_allow_blind = \["unseen-writes"\]`'):
+        search(machine_with(**attributes), max_examples=5)
+    assert " in 5 examples" in search(machine_with(**attributes, palm_allow_blind=["unseen-writes"]), max_examples=5)
 
 
 @given(st.integers(0, 200), st.integers(0, 200))

@@ -8,15 +8,17 @@ from typing import NoReturn
 
 from hypothesis import Phase, settings
 
-from palm.errors import BadRequest
+from palm.errors import BadRequest, HarnessError
 from palm.sim.places import following_places
 from palm.testing import notes
 from palm.testing.machine.earlier_results import NoField
+from palm.testing.machine.history import arguments_of
 from palm.testing.machine.hypothesis_internals import ignores_database
 from palm.testing.machine.model_tally import ModelTally, Passed
 from palm.testing.machine.report import show_first_failure
+from palm.testing.machine.search.own_steps import obstacle_to_replay, own_steps
 from palm.testing.machine.search.progress import Progress
-from palm.testing.machine.search.random_examples import for_each_example
+from palm.testing.machine.search.random_examples import for_each_example, run_rule_by_rule
 from palm.testing.machine.search.samples import sample
 from palm.testing.machine.search.saved_steps import SavedSteps
 from palm.testing.machine.search.shrinking import shrink
@@ -38,14 +40,17 @@ from palm.testing.recorder import Recording
 class Search:
     """One run of a machine's `TestCase`."""
 
-    def __init__(self, machine: Machine, options: settings, progress: Progress) -> None:
+    def __init__(self, machine: Machine, options: settings, progress: Progress, tally: ModelTally) -> None:
         self._machine = machine
         self._options = options
         self._progress = progress
         self._samples = {name: sample(strategy) for name, strategy in machine.calls.items()}
-        self._can_replay = all(samples.payloads for samples in self._samples.values())
-        """False if the payloads depend on the machine's instance, and so would be wrong for another."""
-        self._tally = ModelTally(machine)
+        self._obstacle = obstacle_to_replay(machine, self._samples)
+        self._can_replay = not self._obstacle
+        self._tally = tally
+        for name, samples in self._samples.items():
+            if samples.payloads and not any("now" in arguments_of(one) for one in samples.payloads.values()):
+                tally.without_field_now.add(name)
         self._sweep: Sweep | None = None
         if reason := self._reason_for_no_sweep():
             self._tally.sweep = f"there was no sweep, because {reason}"
@@ -64,13 +69,14 @@ class Search:
         for name, reason in self._tally.never_made().items():
             if isinstance(reason, NoField):
                 raise BadRequest(f"{self._machine.__name__}.calls[{name!r}] uses result_of, but {reason}")
+        self._tally.refuse_blind_pass()
         self._tally.warn_if_weak()
 
     def _reason_for_no_sweep(self) -> str:
         if not self._machine.palm_sweep:
             return "palm_sweep is False"
-        if not self._can_replay:
-            return "a strategy in `calls` needs the machine, as st.runner does, or is too large to sample"
+        if self._obstacle:
+            return self._obstacle
         if FAULT_KINDS.isdisjoint(self._machine._palm_step_fault_kinds()) and not self._machine.palm_durations:
             return "the machine has none of the faults kill, pause and delay"
         return "" if Phase.generate in self._options.phases else "the phase `generate` is off"
@@ -89,17 +95,21 @@ class Search:
 
     def _run_examples(self) -> Failure | None:
         __tracebackhide__ = True
+        if own_steps(self._machine):
+            run_rule_by_rule(self._machine, self._options, self._count)
+            return None
         failures: list[Failure] = []
 
         def test(state: Machine, steps: list[Step]) -> None:
             __tracebackhide__ = True
             outcome = run_steps(state, steps)
             if isinstance(outcome, Failure):
-                if not failures and Phase.shrink in settings().phases and not isinstance(outcome.error, NotIdle):
+                if not failures and Phase.shrink in settings().phases and not self._is_refusal(outcome):
                     show_first_failure(self._machine.__name__, outcome.error)
                 failures[:] = [outcome]
                 raise outcome.error
-            self._count(steps, outcome)
+            if outcome is not None:
+                self._count(steps, outcome)
 
         phases = set(self._options.phases)
         if self._can_replay:
@@ -112,9 +122,16 @@ class Search:
             return failures[-1]
         return None
 
+    def _is_refusal(self, failure: Failure) -> bool:
+        """Whether most examples would end with this error, so that there is nothing to shrink."""
+        return self._tally.lacks_clock or isinstance(failure.error, NotIdle | HarnessError)
+
     def _count(self, steps: list[Step], example: Passed) -> None:
         self._tally.add(example)
         if self._sweep is not None:
+            if not steps[0][1]["closing"]:  # the machine has its own `begin`
+                closing = {name: next(iter(one.payloads.values())) for name, one in self._samples.items()}
+                steps = [("begin", {"closing": closing}), *steps[1:]]
             self._sweep.learn(steps, example)
         self._progress.show(f"example {self._tally.examples:,}")
 
@@ -136,7 +153,7 @@ class Search:
 
     def _report(self, first: Failure) -> NoReturn:
         __tracebackhide__ = True
-        if isinstance(first.error, NotIdle):
+        if self._is_refusal(first):
             raise first.error
         failure = first
         self._save(first)  # the user may interrupt shrinking
@@ -145,7 +162,7 @@ class Search:
             self._save(failure)
         Recording.latest = failure.recording  # pytest's report and its HTML show this simulation
         notes.swap_output(failure.output)
-        code = as_code(self._machine, failure.steps)
+        code = as_code(self._machine, failure.run if own_steps(self._machine) else failure.steps)
         if code[0] not in getattr(failure.error, "__notes__", ()):  # Hypothesis adds the steps of its own failures
             blobs = [note for note in getattr(first.error, "__notes__", ()) if "@reproduce_failure" in note]
             for note in ("Falsifying example:", *code, *failure.notes, *blobs):

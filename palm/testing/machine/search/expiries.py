@@ -2,7 +2,7 @@
 
 It begins with the sequences that the rest of the sweep has probed, and asks the model when their effect expires. Its
 first runs have no fault. They show the writes of a task or a sweeper, and the operations of each function, which later
-runs then delay.
+runs then delay. Last, each path through a function that those runs have missed is delayed across each expiry.
 
 docs/internals/searches.md lists the runs.
 """
@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
+from math import inf
 from typing import Any, NamedTuple
 
 from palm.sim.kernel import NANOSECONDS
@@ -29,7 +31,7 @@ from palm.testing.machine.search.steps import WAIT, Failure, Machine, Replay, St
 from palm.testing.machine.tally import plural
 
 # If the limit leaves runs out, those with the highest rank go.
-AFTER, SWEEPER, ACROSS, BEFORE, AGAIN, RENEWAL = range(6)
+OTHER_PATH, AFTER, SWEEPER, ACROSS, BEFORE, AGAIN, RENEWAL = range(-1, 6)
 NO_EXPIRY = 12
 """Is added to the rank if the model shows no expiry. A task or a key's TTL may still be left over."""
 KNOWN_EXPIRY = 6
@@ -39,6 +41,8 @@ MAX_OPERATIONS = 5
 """How many operations of a function are each delayed across an expiry."""
 MAX_AFFECTED = 2
 """How many payloads of a function are tried, among those that an expiry affects: the old owner's, and another's."""
+MAX_VARIANTS = 3
+"""How many payloads of a function are tried for other paths. A function that echoes its payload has any number."""
 WITNESS_AFTER_S = 1.25 * LEAD_S
 """How long after the start of a delayed call another follows, which is just after the expiry."""
 MIN_OVERLAP_S = 0.5
@@ -50,21 +54,30 @@ class _Expiry(NamedTuple):
 
     Attributes:
         after_s: Its distance from the end of the sequence.
+        duration_s: The one of the machine's durations that it belongs to.
         steps: The steps of the sequence.
         nearest: For each function, the call that is most similar to the last one of the sequence.
         affected: The calls that the model treats differently before and after.
+        variants: One call for each way in which the model treats a function just before, such as a wrong guess.
         writers: Those of `nearest` and `affected` whose function can change the model.
         neighbor: The call of the sequence's first function that is least similar, and so may concern other data.
     """
 
     after_s: float
+    duration_s: float
     sequence: CallSequence
     steps: list[Step]
     nearest: list[Call]
     affected: list[Call]
+    variants: list[Call]
     writers: list[Call]
     neighbor: Call | None
-    extra_rank: int
+    is_affected: Callable[[Call], bool]
+    extra_rank: int = 0
+
+    def crossing(self, call: Call) -> Hashable:
+        """Return a key that is equal for the finished calls that take the same path into this kind of expiry."""
+        return call.function.name, tuple(_first_operations(call)), self.duration_s, self.is_affected(call)
 
     def planned(self, call: Call, client: int = 0) -> PlannedCall:
         return client, call.function.name, pinned(call, self.sequence.calls), None
@@ -76,11 +89,12 @@ class _Expiry(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """`plan_more` gets the outcome if it passes."""
+    """`plan_more` gets the outcome if it passes. A probe is skipped if its `crossing` has already got delays."""
 
     rank: int
     steps: list[Step]
     plan_more: Callable[[Passed], Iterator[_Run]] = lambda outcome: iter(())
+    crossing: Hashable = None
 
 
 class ExpirySweep:
@@ -106,12 +120,23 @@ class ExpirySweep:
         self._sequences.setdefault(probed.key, probed)
 
     def run(self, max_runs: int) -> Failure | None:
-        for sequence in sorted(self._sequences.values(), key=lambda sequence: sequence.cost):
-            for expiry in self._expiries_of(sequence):
-                self._add(self._first_runs(expiry))
-        while self._queue and self._runs < max_runs:
-            self._runs += 1
+        """Make at most `max_runs` runs, and as many again for the other paths, so that they displace nothing."""
+        sequences = sorted(self._sequences.values(), key=lambda sequence: sequence.cost)
+        expiries = [expiry for sequence in sequences for expiry in self._new_expiries_of(sequence)]
+        for expiry in expiries:
+            self._add(self._first_runs(expiry))
+        failure = self._run_queue(max_runs)
+        if failure is None and self._can_delay:
+            self._add(self._other_paths(expiries, sequences))
+            failure = self._run_queue(2 * max_runs, OTHER_PATH)
+        return failure
+
+    def _run_queue(self, max_runs: int, max_rank: float = inf) -> Failure | None:
+        while self._queue and self._queue[0].rank <= max_rank and self._runs < max_runs:
             planned = self._queue.pop(0)
+            if planned.crossing in self._known:
+                continue
+            self._runs += 1
             outcome = self._replay(planned.steps)
             if isinstance(outcome, Failure):
                 return outcome
@@ -137,6 +162,13 @@ class ExpirySweep:
 
     # -- finding the expiries -----------------------------------------------------------------------------------------
 
+    def _new_expiries_of(self, sequence: CallSequence) -> Iterator[_Expiry]:
+        for expiry in self._expiries_of(sequence):
+            functions = frozenset(call.function.name for call in expiry.affected)
+            if self._is_new((expiry.duration_s, _path_of_last(sequence), functions)):
+                is_first = self._is_new((expiry.duration_s, functions))
+                yield expiry._replace(extra_rank=NO_EXPIRY if not functions else 0 if is_first else KNOWN_EXPIRY)
+
     def _expiries_of(self, sequence: CallSequence) -> Iterator[_Expiry]:
         model, last = sequence.model, sequence.calls[-1]
         state = model.state_after(model.start, *sequence.calls)
@@ -149,23 +181,30 @@ class ExpirySweep:
         nearest = [candidates[0] for candidates in followers.values() if candidates]
         neighbor = _neighbor_of(sequence.calls[0], followers)
 
-        def answers_at(now_ns: int) -> list[object]:
-            return [model.predict(state, replace(call, called_ns=now_ns)) for call in calls]
+        def answer_at(now_ns: int, call: Call) -> object:
+            return model.predict(state, replace(call, called_ns=now_ns, returned=None, answer=None))
 
-        from_ns = last.ended_ns
+        def differs(before_ns: int, after_ns: int, call: Call) -> bool:
+            return answer_at(before_ns, call) != answer_at(after_ns, call)
+
+        def treatment_at(now_ns: int, call: Call) -> tuple[str, object, bool]:
+            is_read = model.state_after(state, replace(call, called_ns=now_ns)) == state
+            return call.function.name, answer_at(now_ns, call), is_read
+
+        from_ns, steps = last.ended_ns, steps_of(sequence, related.closing)
         for duration_s in self._clock.durations_s:
             until_ns = last.ended_ns + round(duration_s * NANOSECONDS)
-            before_ns, after_ns = _last_change(answers_at, from_ns, until_ns)
+            before_ns, after_ns = _last_change(lambda ns: [answer_at(ns, call) for call in calls], from_ns, until_ns)
             from_ns = until_ns
-            changes = zip(calls, answers_at(before_ns), answers_at(after_ns), strict=True)
-            affected = _first_of_each_function([call for call, before, after in changes if before != after])
-            functions = frozenset(call.function.name for call in affected)
-            if not self._is_new((duration_s, _path_of_last(sequence), functions)):
-                continue
-            extra_rank = NO_EXPIRY if not affected else 0 if self._is_new((duration_s, functions)) else KNOWN_EXPIRY
+            is_affected = partial(differs, before_ns, after_ns)
+            affected = _first_of_each_function(list(filter(is_affected, calls)))
+            by_treatment = {treatment_at(before_ns, call): call for call in reversed(calls)}
+            variants = _first_of_each_function([call for call in calls if call in by_treatment.values()], MAX_VARIANTS)
             writers = [call for call in dict.fromkeys(affected + nearest) if model.has_written(call.function.name)]
-            after_s, steps = (after_ns - last.ended_ns) / NANOSECONDS, steps_of(sequence, related.closing)
-            yield _Expiry(after_s, sequence, steps, nearest, affected, writers, neighbor, extra_rank)
+            after_s = (after_ns - last.ended_ns) / NANOSECONDS
+            yield _Expiry(
+                after_s, duration_s, sequence, steps, nearest, affected, variants, writers, neighbor, is_affected
+            )
 
     # -- planning the runs --------------------------------------------------------------------------------------------
 
@@ -221,27 +260,60 @@ class ExpirySweep:
 
     def _probe(self, expiry: _Expiry, call: Call, moment_s: float) -> _Run:
         """Return a run with the call just before the moment, which shows the operations to delay."""
-        earlier = [*expiry.steps, _wait(moment_s - LEAD_S)]
+        earlier, rank = [*expiry.steps, _wait(moment_s - LEAD_S)], ACROSS + expiry.extra_rank
 
         def plan_delays(outcome: Passed) -> Iterator[_Run]:
-            made = [one for one in outcome.history[len(expiry.sequence.calls) :] if not one.is_closing]
-            operations = _first_operations(made[0]) if made else {}
-            is_affected = call in expiry.affected  # the same operations may have crossed an unrelated expiry
-            if not self._is_new((call.function.name, tuple(operations), moment_s == expiry.after_s, is_affected)):
-                return
-            step_s = self._machine.step_s
-            pause, _ = self._planner.overlap(max(0, WITNESS_AFTER_S - step_s))
-            # Long steps make a witness late. A much longer delay would only run into the timeout of a service's client.
-            witness_s = step_s + sum(arguments.get("seconds", step_s) for _, arguments in pause)
-            delay_s = max(ACROSS_S, rounded(witness_s + MIN_OVERLAP_S))
-            others = [other for other in expiry.writers if other in expiry.affected or not expiry.affected]
-            witnesses = [[*pause, make_calls(expiry.planned(other, 1))] for other in others if self._fit(call, other)]
-            for position in reversed(operations.values()):  # the later ones follow a check
-                delayed = make_calls((*expiry.planned(call)[:3], ("delay", delay_s, position)))
-                for witness in [], *witnesses:
-                    yield _Run(ACROSS + expiry.extra_rank, [*earlier, delayed, *witness])
+            for made in _calls_after(expiry.sequence, outcome)[:1]:
+                operations = _first_operations(made)
+                is_affected = call in expiry.affected  # the same operations may have crossed an unrelated expiry
+                if self._is_new((call.function.name, tuple(operations), moment_s == expiry.after_s, is_affected)):
+                    self._known.add(expiry.crossing(made))
+                    yield from self._delays(expiry, call, earlier, list(operations.values()), rank)
 
-        return _Run(ACROSS + expiry.extra_rank, [*earlier, make_calls(expiry.planned(call))], plan_delays)
+        return _Run(rank, [*earlier, make_calls(expiry.planned(call))], plan_delays)
+
+    def _other_paths(self, expiries: Sequence[_Expiry], sequences: Sequence[CallSequence]) -> Iterator[_Run]:
+        """Yield probes for the paths that the model suggests, and for those that the random examples have reached."""
+        for expiry in expiries:
+            if expiry.extra_rank == 0:
+                yield from (self._probe_path(expiry, call) for call in expiry.variants)
+        for sequence in sequences:
+            *earlier, last = sequence.calls
+            if earlier and _exposed_operations(last) and len(earlier) not in sequence.waits_s:
+                for expiry in self._expiries_of(sequence._replace(calls=earlier, rivals=(last,))):
+                    if expiry.affected or expiry.is_affected(last):
+                        yield self._probe_path(expiry, last)._replace(crossing=expiry.crossing(last))
+
+    def _probe_path(self, expiry: _Expiry, call: Call) -> _Run:
+        """The final calls are ones that the expiry affects, because only those show that it was undone."""
+        (rule, arguments), *later = expiry.steps
+        affected = (expiry.planned(other) for other in reversed(expiry.affected))
+        closing = {name: payload for _, name, payload, _ in affected if name in self._planner.free_payloads}
+        begin = rule, arguments | {"closing": arguments["closing"] | closing}
+        earlier = [begin, *later, _wait(expiry.after_s - LEAD_S)]
+
+        def plan_delays(outcome: Passed) -> Iterator[_Run]:
+            for made in _calls_after(expiry.sequence, outcome)[:1]:
+                if self._is_new(expiry.crossing(made)):
+                    yield from self._delays(expiry, call, earlier, _exposed_operations(made), OTHER_PATH)
+
+        return _Run(OTHER_PATH, [*earlier, make_calls(expiry.planned(call))], plan_delays)
+
+    def _delays(
+        self, expiry: _Expiry, call: Call, earlier: list[Step], positions: list[int], rank: int
+    ) -> Iterator[_Run]:
+        """Yield the runs that delay a call at each position, alone and with each call that the expiry affects."""
+        step_s = self._machine.step_s
+        pause, _ = self._planner.overlap(max(0, WITNESS_AFTER_S - step_s))
+        # Long steps make a witness late. A much longer delay would only run into the timeout of a service's client.
+        witness_s = step_s + sum(arguments.get("seconds", step_s) for _, arguments in pause)
+        delay_s = max(ACROSS_S, rounded(witness_s + MIN_OVERLAP_S))
+        others = [other for other in expiry.writers if other in expiry.affected or not expiry.affected]
+        witnesses = [[*pause, make_calls(expiry.planned(other, 1))] for other in others if self._fit(call, other)]
+        for position in reversed(positions):  # the later ones follow a check
+            delayed = make_calls((*expiry.planned(call)[:3], ("delay", delay_s, position)))
+            for witness in [], *witnesses:
+                yield _Run(rank, [*earlier, delayed, *witness])
 
     def _fit(self, call: Call, other: Call) -> bool:
         """Whether the strategies could have generated both calls in one example."""
@@ -303,6 +375,15 @@ def _positions_beside(write: TimelineStep, writes: Mapping[str, Sequence[Timelin
             if 0 <= step.at_ns - write.at_ns < TOGETHER_NS and function_place_of(step) == function_place_of(write):
                 positions.setdefault(instance, position)
     return positions
+
+
+def _calls_after(sequence: CallSequence, outcome: Passed) -> list[Call]:
+    return [call for call in outcome.history[len(sequence.calls) :] if not call.is_closing]
+
+
+def _exposed_operations(call: Call) -> list[int]:
+    """Return the positions at which a call may know something that expires. Before that, it would merely be late."""
+    return list(_first_operations(call).values())[0 if call.clock_reads_ns else 1 :]
 
 
 def _first_operations(call: Call) -> dict[Hashable, int]:

@@ -6,7 +6,6 @@ and its way of ending a long example before it becomes too large.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -14,7 +13,9 @@ from typing import Any
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
-from palm.testing.machine.hypothesis_internals import copy_seed, is_abandoned, is_rule_or_invariant, with_rule_of
+from palm.testing.machine.hypothesis_internals import copy_seed, is_abandoned, with_rule_of
+from palm.testing.machine.model_tally import Passed
+from palm.testing.machine.search.own_steps import rules_of
 from palm.testing.machine.search.steps import Machine, Step
 
 Test = Callable[[Machine, list[Step]], None]
@@ -25,19 +26,26 @@ def for_each_example(machine: Machine, options: settings, test: Test) -> None:
     __tracebackhide__ = True
     rules = {name: with_rule_of(method, _recorder_of(method)) for name, method in rules_of(machine).items()}
     recorder = type(machine.__name__, (_StepRecorder,), rules)
+    _run(machine, options, lambda: recorder(machine(), test))
 
-    @wraps(machine, updated=())  # the machine's source determines `derandomize` and the key in the database
+
+def run_rule_by_rule(machine: Machine, options: settings, on_pass: Callable[[list[Step], Passed], None]) -> None:
+    """Let Hypothesis run a machine that has steps of its own. Hypothesis then also shrinks and reports a failure."""
+    __tracebackhide__ = True
+
     def create() -> object:
-        return recorder(machine(), test)
+        state = machine()
+        state._palm_on_pass = on_pass
+        return state
 
-    copy_seed(machine, create)
-    run_state_machine_as_test(create, settings=options)  # type: ignore[arg-type]  # it also accepts a function
+    _run(machine, options, create)
 
 
-def rules_of(machine: Machine) -> dict[str, Callable[..., None]]:
-    """Return a machine's rules and invariants."""
-    methods = inspect.getmembers(machine, inspect.isfunction)
-    return {name: method for name, method in methods if is_rule_or_invariant(method)}
+def _run(machine: Machine, options: settings, create: Callable[[], object]) -> None:
+    __tracebackhide__ = True
+    factory = wraps(machine, updated=())(create)  # the machine's source determines `derandomize` and the database's key
+    copy_seed(machine, factory)
+    run_state_machine_as_test(factory, settings=options)  # type: ignore[arg-type]  # it also accepts a function
 
 
 class _StepRecorder(RuleBasedStateMachine):

@@ -18,7 +18,7 @@ from hypothesis.database import ExampleDatabase
 
 from palm.testing.machine.definition import Definition
 from palm.testing.machine.history import key_of
-from palm.testing.machine.search.random_examples import rules_of
+from palm.testing.machine.search.own_steps import rules_of
 from palm.testing.machine.search.samples import Samples
 from palm.testing.machine.search.steps import Machine, Step, payloads_in
 

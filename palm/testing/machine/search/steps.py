@@ -16,25 +16,29 @@ from hypothesis.errors import UnsatisfiedAssumption
 from palm.testing import notes
 from palm.testing.machine.hypothesis_internals import pretty, with_reporter
 from palm.testing.machine.model_tally import Passed
+from palm.testing.machine.search.own_steps import Machine as Machine
+from palm.testing.machine.search.own_steps import Step as Step
+from palm.testing.machine.search.own_steps import with_own_steps
 from palm.testing.notes import Output
 from palm.testing.recorder import Recording
 
-Machine = Any
-"""A `ModelMachine` or its class. That module imports this package, so this one cannot name the type."""
-
-Step = tuple[str, dict[str, Any]]
-"""The name of a rule, and its arguments. The first step is `begin`."""
 WAIT = "palm_wait"
 
 
 class Failure(NamedTuple):
-    """An example that has failed. `notes` has the texts that it passed to `hypothesis.note`."""
+    """An example that has failed.
+
+    Attributes:
+        notes: The texts that it passed to `hypothesis.note`.
+        run: The steps that have run, including the machine's own.
+    """
 
     steps: list[Step]
     error: BaseException
     recording: Recording | None
     notes: Sequence[str] = ()
     output: Output = Output()
+    run: Sequence[Step] = ()
 
     @property
     def origin(self) -> object:
@@ -44,25 +48,27 @@ class Failure(NamedTuple):
 
 
 Outcome = Passed | Failure | None
-"""None stands for an example that `assume` has rejected."""
+"""None stands for an example that `assume` has rejected, or that was not judged."""
 Replay = Callable[[list[Step]], Outcome]
 
 
-def run_steps(state: Machine, steps: list[Step]) -> Passed | Failure:
+def run_steps(state: Machine, steps: list[Step]) -> Outcome:
     """Run the steps on a new machine, exactly as they run when they are pasted into a test."""
     __tracebackhide__ = True
     state._palm_is_searched = True
+    run: list[Step] = []
     try:
         try:
-            for name, arguments in steps:
+            for name, arguments in with_own_steps(state, steps):
+                run.append((name, arguments))
                 getattr(state, name)(**arguments)
         finally:
             state.teardown()
     except (UnsatisfiedAssumption, SkipTest):
         raise
     except failure_classes() as error:
-        return Failure(steps, error, Recording.latest, output=notes.swap_output(Output()))
-    passed: Passed = state._palm_passed
+        return Failure(steps, error, Recording.latest, output=notes.swap_output(Output()), run=run)
+    passed: Passed | None = state._palm_passed
     return passed
 
 
