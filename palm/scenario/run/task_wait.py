@@ -25,9 +25,6 @@ from palm.tasks.states import IS_FINISHED, IS_SNOOZED
 
 POLL_INTERVAL_NS = NANOSECONDS // 2
 
-MAX_PAUSE_S = 10.0
-"""The longest time between two polls while an awaited task is delayed. It may be cancelled or started early."""
-
 SETTLE_NS = 8 * NANOSECONDS
 """How long a run continues after the last fault has ended. A server instance that was frozen needs this extra time to
 register again, and then to release the state of jobs that ended during the freeze.
@@ -159,7 +156,7 @@ class TaskWait:
         self._newest = newest.number
         self.pause_s = POLL_INTERVAL_NS / NANOSECONDS
         if self._lineage is not None and newest.state == "scheduled" and newest.due_at is not None:
-            self.pause_s = max(self.pause_s, min(MAX_PAUSE_S, newest.due_at - now_s))
+            self.pause_s = max(self.pause_s, newest.due_at - now_s)
         return now_s < self.end_s - 0.001  # the world may round the time
 
     def notes(self, now_s: float) -> list[str]:
