@@ -434,6 +434,12 @@ def test_kill_after_a_call_or_a_stream_finds_that_it_is_repeated(route, tmp_path
     assert code == 1 and re.search("BROKEN  killed after (call|stream).* in shop.order", output)
 
 
+def test_fault_that_displaces_a_step_of_the_script_is_not_inconclusive(tmp_path, explore):
+    script = "script: [{id: lag, at: 0s, do: intercept, effect: RPUSH, fault: delay, by: 1ms, for: 1s}]"
+    work = LOAD.format(count=1, job="window: 1", route="shop.order") + f"\n{script}"
+    assert explore(write(tmp_path, "self.cache.get('k')", PUSH, work=work), "delay")[0] == 0
+
+
 def test_task_that_a_refusal_fails_for_good_breaks_the_run(tmp_path, explore):
     enqueue = "self.enqueue('stock.take', number, id=str(number))"
     code, output = explore(write(tmp_path, enqueue, stock=TAKE, count=1), "refuse")

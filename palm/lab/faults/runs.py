@@ -29,6 +29,7 @@ from palm.sim.timeline.model import Timeline
 
 _NEVER = 10**9
 _OWN_CHECKS = ("custom", "program")
+_COVERAGE_CHECKS = ("sometimes ", "faults must-bite", "chaos must-bite")
 _tolerant: dict[tuple[UUID, frozenset[MessageKey]], tuple[list[Target], tuple[int, ...]]] = {}
 """The results of `_checks_that_allow_failure`. They outlive the copy of `Trials` that a worker process gets."""
 
@@ -156,6 +157,9 @@ class Trials:
             resent=tuple(as_messages(tracing.resending.resent)),
             failed=tuple(as_messages(tracing.resending.explained)),
         )
+        # The run as written has shown that the script's own faults and events happen. This fault may displace them.
+        displaced = [check for check in outcome.not_holding if check.check.startswith(_COVERAGE_CHECKS)]
+        outcome = outcome.excusing(displaced)
         if injected is None or fault.is_kill or not outcome.exit_code:
             return outcome, frozenset(tracing.resending.resent)
         if reason := self._why_program_gave_up(result, tracing):
