@@ -640,7 +640,7 @@ def test_sweep_finds_a_renewal_that_revives_a_key(attributes):
     expiry_failure(machine, [("set", "a")], dict.fromkeys(strategies, "a"))
 
 
-@pytest.mark.parametrize(("revives_at", "first"), [(1, []), (3, ["2", "2", "2"])])
+@pytest.mark.parametrize(("revives_at", "first"), [(1, []), (1, ["2", "2"]), (3, ["2", "2", "2"])])
 def test_sweep_finds_a_wrong_guess_that_revives_a_code(revives_at, first):
     """The model suggests the first wrong guess, but only an example can reach the path of the third."""
 
@@ -650,8 +650,8 @@ def test_sweep_finds_a_wrong_guess_that_revives_a_code(revives_at, first):
 
         def verify(self, code: str) -> bool:
             right, _, guesses = (self.redis.get("code") or b"").decode().partition(" ")
-            if right and code != right and int(guesses) + 1 == revives_at:
-                self.redis.set("code", f"{right} {revives_at}", keepttl=True)
+            if right and code != right and int(guesses) + 1 >= revives_at:
+                self.redis.set("code", f"{right} {int(guesses) + 1}", keepttl=True)
             elif right and code != right:
                 self.redis.set("code", f"{right} {int(guesses) + 1}", keepttl=True, xx=True)
             return code == right

@@ -267,7 +267,8 @@ class ExpirySweep:
                 operations = _first_operations(made)
                 is_affected = call in expiry.affected  # the same operations may have crossed an unrelated expiry
                 if self._is_new((call.function.name, tuple(operations), moment_s == expiry.after_s, is_affected)):
-                    self._known.add(expiry.crossing(made))
+                    if is_affected:  # otherwise the final calls may not show what `_probe_path` looks for
+                        self._known.add(expiry.crossing(made))
                     yield from self._delays(expiry, call, earlier, list(operations.values()), rank)
 
         return _Run(rank, [*earlier, make_calls(expiry.planned(call))], plan_delays)
