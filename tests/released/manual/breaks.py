@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from tests.released.manual import stricter_tests
+
 
 class Program(NamedTuple):
     """A script that shows a break. It runs in an empty folder, where `python -m palm` is the same release."""
@@ -249,6 +251,42 @@ BREAKS = {
     "replay tokens": Break(
         "run the test without its old replay token",
         programs=(Program(OLD_REPLAY_TOKEN, before="replayed", now="names no release"),),
+    ),
+    "new faults": Break(
+        "Searches now refuse requests and lose their replies",
+        programs=(Program(stricter_tests.DROPPED_ERROR, before="holds", now="BROKEN  refused at"),),
+    ),
+    "blind tests": Break(
+        "If a test is now inconclusive, remove the cause",
+        programs=(Program(stricter_tests.REAL_SERVICE, before="passed", now="inconclusive"),),
+    ),
+    "boolean checks": Break(
+        "returns a boolean, assert the condition instead",
+        programs=(Program(stricter_tests.BOOLEAN_CHECK, before="holds", now="assert the condition"),),
+    ),
+    "failed tasks in scenarios": Break(
+        "If a scenario fails a task on purpose",
+        programs=(Program(stricter_tests.FAILED_TASK, before="holds", now="failed for good"),),
+    ),
+    "delayed tasks in scenarios": Break(
+        "expects that a delayed task has not run yet",
+        programs=(Program(stricter_tests.DELAYED_TASK, before="holds", now="before the run waited"),),
+    ),
+    "models without durations": Break(
+        "add the `palm_durations` that the error prints",
+        programs=(Program(stricter_tests.MODEL_WITH_NOW, before="passed", now="takes `now`"),),
+    ),
+    "exceptions in machines": Break(
+        "now fails if a message raises before the first fault",
+        programs=(Program(stricter_tests.RAISING_MESSAGE, before="passed", now="may_raise"),),
+    ),
+    "globals in machines": Break(
+        "Each instance of a `PalmMachine` now has its own globals",
+        programs=(Program(stricter_tests.SHARED_GLOBAL, before="passed", now="judged"),),
+    ),
+    "stores in machines": Break(
+        "now keeps its stores when all instances crash",
+        programs=(Program(stricter_tests.LOST_STORE, before="passed", now="judged"),),
     ),
     "stacked decorators": Break(
         "Remove any that you do not want, or that conflict",
