@@ -54,9 +54,12 @@ def place_of(step: Step | Effect) -> Place:
 
 
 def function_place_of(step: Step) -> FunctionPlace:
-    """The function is named `server.function`, or only `server` for a hook or a background thread."""
-    function = step.server if step.execution is None else step.execution.function
-    return function, place_of(step)
+    return function_of(step), place_of(step)
+
+
+def function_of(step: Step) -> str:
+    """Return `server.function`, or only `server` for a hook or a background thread."""
+    return step.server if step.execution is None else step.execution.function
 
 
 def command_of(step: Step | Effect) -> str:

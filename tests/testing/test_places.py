@@ -114,7 +114,7 @@ def order(shop, sim, count=4):
         assert client.call("shop.published", {}, returns=bool), "the event is lost"
 
 
-def sweep_of(shop, runs=100):
+def sweep_of(shop, max_examples=50):
     class Orders:
         is_placed = False
 
@@ -131,7 +131,7 @@ def sweep_of(shop, runs=100):
         def palm_setup(self, sim):
             set_up(sim, shop)
 
-    return sweep_after(Machine, [("place", {})], {"place": {}, "published": {}}, runs)
+    return sweep_after(Machine, [("place", {})], {"place": {}, "published": {}}, max_examples)
 
 
 def cited_lines(text, folder):
@@ -250,7 +250,7 @@ def test_hypothesis_shrinks_a_failure_at_a_place(load, slow_runs, monkeypatch):
 
 def test_sweep_names_the_places_that_its_limit_has_left_out(load, tmp_path):
     with following_places():
-        sweep = sweep_of(load(source("to_thread")), runs=6)
+        sweep = sweep_of(load(source("to_thread")), max_examples=2)
         assert sweep.run() is None
     missed = sweep.summary().partition("no kill was tried after ")[2]
     assert "in shop.place" in missed and "'claimed'" in "".join(cited_lines(missed, tmp_path))
@@ -353,11 +353,12 @@ def source_with_own_worker():
     return "import queue" + usual.replace("\n    @palm.rpc\n    def place(self) -> None:\n", worker)
 
 
-def test_sweep_names_the_writes_of_a_background_thread(load, tmp_path):
+def test_sweep_kills_after_the_write_of_a_background_thread(load):
     with following_places():
         sweep = sweep_of(load(source_with_own_worker()))
         assert sweep.run() is None
-    assert "# in the background" in cited_lines(sweep.summary().partition("no fault for")[2], tmp_path)[1]
+    assert "no fault for" not in sweep.summary()
+    assert any("# in the background" in line.text for _, place in sweep._hit for line in place.callers)
 
 
 def test_check_all_names_the_writes_of_a_background_thread(tmp_path):

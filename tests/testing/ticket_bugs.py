@@ -88,7 +88,7 @@ def verdict_of(method: str, bug: Bug | None, folder: Path) -> str:
         return "passes"
     if run.returncode == 0:
         return "asks" if re.search(rf"^question: .*\b{bug.function}\b", output, re.MULTILINE) else "misses"
-    model_verdicts = "which no order of the calls explains|failed before any fault"
+    model_verdicts = "which no order of the calls explains|failed (before any fault|after only a short delay)"
     blames = rf"^error: .*\b{bug.function}\b|\b{bug.function}\(.* ({model_verdicts})"
     assert re.search(rf"AssertionError: {bug.symptom}|{blames}", output, re.MULTILINE), output
     return "**finds**"

@@ -1,13 +1,16 @@
 """A work queue on Redis, which keeps the jobs that have been taken. It is a plain class that knows nothing of PALM."""
 
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 
 class Queue:
     """A job is in neither list for a moment, and is lost if the process dies just then."""
 
     def __init__(self):
-        self.redis = redis.Redis(host="cache", decode_responses=True)
+        # By default, the client repeats a command whose reply is lost, which would push or take a second job.
+        self.redis = redis.Redis(host="cache", decode_responses=True, retry=Retry(NoBackoff(), 0))
 
     def push(self, job: str) -> None:
         self.redis.rpush("waiting", job)

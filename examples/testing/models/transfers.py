@@ -21,9 +21,14 @@ class Bank(palm.RegisteredServer):
     """Two transfers can both check the balance before either has lowered it, and overdraw the account."""
 
     select = "SELECT name, balance FROM accounts ORDER BY name"
+    _connection = None
 
-    def on_start(self):
-        self.db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
+    @property
+    def db(self):
+        """The connection, which is replaced if it has broken."""
+        if self._connection is None or self._connection.closed:
+            self._connection = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
+        return self._connection
 
     @palm.rpc
     def transfer(self, source: str, target: str, amount: int) -> None:

@@ -22,7 +22,7 @@ from palm.testing.machine.earlier_results import references
 from palm.testing.machine.history import Call, arguments_of, describe
 from palm.testing.machine.model import Model, check_model, parameters_of_model
 
-FAULTS = ("kill", "pause", "delay", "cut", "jump-clock", "cut-service")
+FAULTS = ("kill", "pause", "delay", "refuse", "lose-reply", "cut", "jump-clock", "cut-service")
 MAX_DURATION = timedelta(days=3_660)
 """An example has several waits, and the simulator's time ends after 292 years."""
 

@@ -42,6 +42,7 @@ from palm.testing.machine.search.driver import Search
 from palm.testing.machine.search.progress import Progress
 from palm.testing.machine.search.steps import Step
 from palm.testing.machine.seeds import unmutated_seeds
+from palm.testing.machine.step_faults import REQUEST_FAULTS
 from palm.testing.machine.tally import first_fault_ns
 from palm.testing.machine.waits import NotIdle, Wait
 from palm.testing.simulate import Simulation
@@ -84,13 +85,13 @@ class ModelMachine(PalmMachine):
         model: A class with a method for each name in `calls`, which returns the right result or raises the right
             `ApplicationError`. See docs/property-tests.md#writing-a-model.
         calls: A Hypothesis strategy for the payloads of each function, by the function's name.
-        faults: The kinds of fault. The default is `kill`, `pause`, `delay` and `cut`, and the others are `jump-clock`
-            and `cut-service`. `crash` means `kill`, and `freeze` means `pause`.
+        faults: The kinds of fault. The default is `kill`, `pause`, `delay`, `refuse`, `lose-reply` and `cut`, and the
+            others are `jump-clock` and `cut-service`. `crash` means `kill`, and `freeze` means `pause`.
         repeats: The names of the functions that may take effect again when PALM runs them again for the same call.
         may_raise: The classes of the exceptions that a function may raise without a fault, such as a deadlock. Any
-            other fails the test, unless it is an `ApplicationError`, or comes after a fault and before the final calls.
+            other fails the test, unless it is an `ApplicationError` or a fault explains it. A short delay does not.
         timeout_s: The timeout of each call, in simulated seconds. Defaults to 30.
-        palm_sweep: Whether `TestCase` tries faults at each commit and send after the random examples. Defaults to True.
+        palm_sweep: Whether `TestCase` tries faults at each operation after the random examples. Defaults to True.
         palm_at_most_once: If True, the functions in `calls` get the option `at_most_once` and no `retries`, so that
             PALM never runs one again for the same call.
         palm_delayed: The names of the servers from `palm_setup` whose writes are slowed and delayed like those of
@@ -126,7 +127,7 @@ class ModelMachine(PalmMachine):
 
     model: ClassVar[type]
     calls: ClassVar[Mapping[str, st.SearchStrategy[Any]]]
-    faults: ClassVar[Collection[str]] = ("kill", "pause", "delay", "cut")
+    faults: ClassVar[Collection[str]] = ("kill", "pause", "delay", "refuse", "lose-reply", "cut")
     repeats: ClassVar[Collection[str]] = ()
     timeout_s: ClassVar[float] = 30.0  # longer than PALM's recovery from one fault, shorter than the longest delay
     palm_sweep: ClassVar[bool] = True
@@ -234,7 +235,7 @@ class ModelMachine(PalmMachine):
     @classmethod
     def _palm_step_fault_kinds(cls) -> set[str]:
         cuts = {name for name, method in (("cut", cls.cut), ("cut-service", cls.cut_service)) if is_built_in(method)}
-        return (super()._palm_step_fault_kinds() | cuts).intersection(map(as_fault, cls.faults))
+        return super()._palm_step_fault_kinds().union(cuts, REQUEST_FAULTS).intersection(map(as_fault, cls.faults))
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
@@ -389,10 +390,18 @@ class ModelMachine(PalmMachine):
         except AssertionError as error:
             error.add_note(describe_history(callers.history, sim.timeline))
             raise
-        caveats = _caveats(sim, self._palm_clock)
-        writes = self._palm_injector.watched_writes
+        caveats, injector = _caveats(sim, self._palm_clock), self._palm_injector
         self._palm_passed = Passed(
-            callers.history, sim.timeline, self.__model, undecided, steps_ended_s, callers.left_out, caveats, writes
+            callers.history,
+            sim.timeline,
+            self.__model,
+            undecided,
+            steps_ended_s,
+            callers.left_out,
+            caveats,
+            injector.watched_writes,
+            injector.reachable_instances(),
+            [fault.step for fault in injector.injected],
         )
         if self._palm_on_pass is not None:
             self._palm_on_pass(self.__steps, self._palm_passed)
@@ -414,6 +423,7 @@ class ModelMachine(PalmMachine):
         latest = max(clock.wall_offset for clock in clocks)
         for clock in clocks:
             clock.wall_offset = max(latest, 0)  # going back would be another fault
+        sim.idle_time.run(self._palm_injector.background_end_ns)
         sim.run(self.step_s)  # an instance that was frozen may have messages to start
         sim.idle_time.run(round((sim.now + MAX_FINISH_S) * NANOSECONDS), lambda: not sim.timeline.running)
         callers.disconnect()  # their heartbeats would be most of the cost of the wait
@@ -463,6 +473,7 @@ class ModelMachine(PalmMachine):
         faults_began_ns = first_fault_ns(sim.timeline)
         for call in history:
             is_undisturbed = call.is_closing or call.ended_ns < faults_began_ns
+            is_undisturbed |= bool(call.runs) and self._palm_injector.has_raised_without_excuse(call.runs[-1])
             if call.error is None or not is_undisturbed or self.__definition.allows_error(call):
                 continue
             if down := sim.cluster.failed_starts():

@@ -29,6 +29,8 @@ class Passed(NamedTuple):
         left_out: Why calls were not made, by the name of their function.
         caveats: The findings that make the pass mean less, by topic.
         watched_writes: The writes among which a wait's `delayed_writes` chooses, by their instance.
+        instances: The instances that can get delays, each with whether it can get the other faults too.
+        hit: The steps that have got a fault.
     """
 
     history: list[Call]
@@ -39,6 +41,8 @@ class Passed(NamedTuple):
     left_out: dict[str, NoResult]
     caveats: dict[str, str]
     watched_writes: Mapping[str, list[Step]]
+    instances: Mapping[str, bool]
+    hit: list[Step]
 
 
 @dataclass(slots=True)

@@ -18,6 +18,7 @@ from palm.testing.machine.expiry_log import Expiry, durations_line
 from palm.testing.machine.history import Call, describe
 from palm.testing.machine.linearizability import Violation
 from palm.testing.machine.short_values import ShortValues
+from palm.testing.machine.tally import first_fault_ns
 
 MAX_ROWS = 30
 """A history with waits gets twice as many, because it has the final calls twice."""
@@ -58,7 +59,9 @@ def describe_violation(violation: Violation, history: Sequence[Call], timeline: 
 
 
 def describe_error(call: Call, history: Sequence[Call], timeline: Timeline) -> str:
-    when = "ten seconds after all faults had ended" if call.is_closing and _has_fault(timeline) else "before any fault"
+    when = "before any fault"
+    if first_fault_ns(timeline) <= call.ended_ns:
+        when = "ten seconds after all faults had ended" if call.is_closing else "after only a short delay"
     lines = [f"{call} failed {when}: {call.error}"]
     if isinstance(call.error, HandlerFailed):
         lines.append("If that is an answer, raise an ApplicationError. If it may happen, add its class to `may_raise`.")
@@ -91,10 +94,6 @@ def describe_expiry(reached: Sequence[Expiry]) -> str:
 def show_first_failure(machine: str, error: BaseException) -> None:
     brief = str(error).rpartition("\n\n")[0]  # the explanation helps only once the example is small
     notes.print_now(f"\n{machine} has failed, and is shrinking this example:\n{brief or describe_exception(error)}\n")
-
-
-def _has_fault(timeline: Timeline) -> bool:
-    return any(step.is_fault for step in timeline.steps)
 
 
 def _has_waits(history: Sequence[Call]) -> bool:
@@ -131,7 +130,7 @@ def _rows(culprit: Call | None, history: Sequence[Call], timeline: Timeline) -> 
             text = f"{step.instance} {step.outcome}" if step.outcome else step.description.replace("`", "")
             rows.append(_Row(step.at_ns, -1, None, f"*** {text}"))
     closing = [call for call in history if call.is_closing]
-    if closing and _has_fault(timeline):
+    if closing and first_fault_ns(timeline) < inf:
         rows.append(_Row(closing[0].called_ns, -1, None, "*** all faults have ended"))
     rows.sort(key=lambda row: row[:2])
     return rows if last is None else rows[: rows.index(last) + 1]

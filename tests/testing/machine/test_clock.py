@@ -544,7 +544,7 @@ FIRST_CALLS = {
 def test_sweep_finds_a_bug_at_an_expiry(machine):
     first, closing = FIRST_CALLS[machine]
     buggy = variant(machine, server=servers.BUGS[machine], faults=["delay"])
-    failure = sweep_after(buggy, first, closing, runs=60).run()
+    failure = sweep_after(buggy, first, closing, max_examples=30).run()
     assert "which no order of the calls explains" in str(failure.error)
     assert "palm_wait" in dict(failure.steps)
 

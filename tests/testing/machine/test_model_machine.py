@@ -114,7 +114,7 @@ def test_exception_fails_before_any_fault_but_may_have_had_its_effect_after_one(
     machine = machine_with(server=servers.RaisingKv)
     with pytest.raises(AssertionError, match=r"write\(value=-1\) failed before any fault.*Deadlock"):
         run(machine, [write(-1)])
-    run(machine, [write(1, fault=("delay", 0.3, 0)), write(-1), read()])
+    run(machine, [write(1, fault=("delay", 4, 0)), write(-1), read()])
 
 
 @pytest.mark.parametrize("names", [(servers.Deadlock,), {"Deadlock"}, OSError])

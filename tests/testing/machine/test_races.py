@@ -109,7 +109,7 @@ def test_sweep_keeps_the_earlier_calls_of_both_users_who_want_one_name():
 @pytest.mark.parametrize("examples", [2, 6, 12])
 def test_races_follow_all_other_faults_and_get_one_run_for_three_examples(examples, monkeypatch):
     def steps_of_sweep():
-        sweep, runs = after_two_buyers(variant(HallUnderDelays, server=fixed(servers.Hall)), runs=2 * examples), []
+        sweep, runs = after_two_buyers(variant(HallUnderDelays, server=fixed(servers.Hall)), max_examples=examples), []
         sweep._replay = partial(lambda real, steps: runs.append(steps) or real(steps), sweep._replay)
         assert sweep.run() is None
         return runs, sweep.summary()
@@ -135,7 +135,7 @@ def test_large_model_is_searched_with_fewer_calls():
 
         buyers = [("buy", {"buyer": str(number)}) for number in range(20)]
         machine = variant(HallUnderDelays, server=servers.OpenHall, model=Counting)
-        sweep_after(machine, buyers, {"buy": {"buyer": "a"}}, runs=2)
+        sweep_after(machine, buyers, {"buy": {"buyer": "a"}}, max_examples=2)
         return len(made)
 
     assert model_calls(bytes(500_000)) < model_calls(b"") / 2
@@ -241,7 +241,7 @@ class ParcelUnderKills(ModelMachine):
 
 def sweep_of_parcels(*examples):
     samples = {name: sample(strategy) for name, strategy in ParcelUnderKills.calls.items()}
-    sweep = Sweep(ParcelUnderKills, samples, partial(replay, ParcelUnderKills))
+    sweep = Sweep(ParcelUnderKills, samples, partial(replay, ParcelUnderKills), 100)
     for calls in examples * 20:
         steps = [("begin", {"seed": 0, "calls": calls[:1], "closing": {}}), ("make_calls", {"calls": calls[1:]})]
         sweep.learn([("begin", {"closing": {"pay": {}, "ship": {}}})], replay(ParcelUnderKills, steps))
@@ -255,19 +255,15 @@ OVERLAP = [(0, "pay", {}, ("delay", 4, 4)), (1, "ship", {}, None)]
 def test_sweep_tries_a_longer_sequence_if_the_shortest_needs_an_overlap():
     sweep = sweep_of_parcels(OVERLAP, [(0, "pay", {}, None), (0, "ship", {}, None)])
     assert sweep.run() is None
-    assert sweep.summary() == "the sweep tried 5 of 5 faults at commits and sends"
+    assert sweep.summary() == "the sweep tried 5 of 5 faults at 3 places"
 
 
 def test_sweep_begins_with_the_shortest_sequence_although_a_call_has_overlapped_it():
     """A bug may need the state after few calls."""
     overlap = [(0, "pay", {}, ("delay", 4, 4)), (1, "pay", {}, None)]
     sweep = sweep_of_parcels(overlap, [(0, "ship", {}, None), (0, "pay", {}, None)])
-    [paying] = [
-        one
-        for goal, one in sweep._sequences.items()
-        if goal.function == "pay" and goal.changes_model and not goal.places
-    ]
-    assert len(paying.calls) == 1
+    paying = [one for goal, one in sweep._sequences.items() if goal.path.function == "pay" and goal.path.changes_model]
+    assert min(len(one.calls) for one in paying) == 1
 
 
 def test_summary_names_a_line_inside_a_transaction_that_only_a_second_run_reached():

@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cache, partial
 from hashlib import sha256
+from math import inf
 from pathlib import Path
 
 import numpy
@@ -62,13 +63,13 @@ def code_of(error):
     return "\n".join(line for line in error.__notes__ if line.startswith("state"))
 
 
-def sweep_after(machine, calls, closing, runs=100):
+def sweep_after(machine, calls, closing, max_examples=50):
     """Return a sweep that knows one example without faults or races, so that only its own can find a bug."""
     samples = {name: sample(strategy) for name, strategy in machine.calls.items()}
-    sweep = Sweep(machine, samples, partial(replay, machine))
+    sweep = Sweep(machine, samples, partial(replay, machine), max_examples)
     steps = [("begin", {"seed": 0, "calls": [(0, *call, None) for call in calls], "closing": closing})]
     example = replay(machine, steps)
-    for _ in range(runs // 2):
+    for _ in range(max_examples):
         sweep.learn(steps, example)
     return sweep
 
@@ -478,21 +479,20 @@ def counting_machine(**attributes):
     return machine_with(repeats={"write"}, judge=judge, **attributes), histories
 
 
-def test_sweep_makes_at_most_two_runs_for_each_example_and_says_what_it_left_out():
+def test_sweep_makes_at_most_three_runs_for_each_example_and_says_what_it_left_out():
     machine, histories = counting_machine()
     summary = search(machine, max_examples=2)
-    tried, planned, left = map(int, re.search(r"(\d+) of (\d+) faults.* of 4 runs.* left out (\d+)", summary).groups())
-    assert len(histories) == 6
+    tried, planned, left = map(int, re.search(r"(\d+) of (\d+) faults.* of 6 runs.* left out (\d+)", summary).groups())
+    assert len(histories) == 8
     assert tried > 0 and tried + left == planned
 
 
-def test_default_settings_run_every_example_before_a_large_sweep(monkeypatch):
+def test_default_settings_run_every_example_before_a_sweep_without_limit(monkeypatch):
     """A bug may need the arguments of any example, so the sweep must not take the place of one."""
     examples = []
 
     def run_sweep(sweep):
-        sweep.planned = 1000
-        examples.append(len(histories))
+        examples.append((len(histories), sweep._max_runs))
 
     monkeypatch.setattr(Sweep, "run", run_sweep)
     monkeypatch.setattr(Sweep, "learn", lambda *arguments: None)
@@ -501,7 +501,7 @@ def test_default_settings_run_every_example_before_a_large_sweep(monkeypatch):
     monkeypatch.setattr(driver, "run_steps", lambda state, steps: histories.append(steps) or passed)
     machine = machine_with()
     summary = search(machine, max_examples=100, stateful_step_count=1)
-    assert examples == [100] and " in 100 examples" in summary
+    assert examples == [(100, inf)] and " in 100 examples" in summary
 
 
 @pytest.mark.parametrize(
@@ -622,6 +622,6 @@ def test_progress_is_shown_on_a_terminal_after_a_while(monkeypatch, capsys, is_t
     search(machine_with(), max_examples=1)
     shown = capsys.readouterr().err
     if is_terminal and not silent_s:
-        assert re.fullmatch(r"\nMachine: example 1\r.*the sweep has tried 0 of \d+ faults\r\x1b\[K", shown)
+        assert re.fullmatch(r"\nMachine: example 1\r.*the sweep has tried \d+ of \d+ faults\r\x1b\[K", shown)
     else:
         assert shown == ""

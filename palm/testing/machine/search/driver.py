@@ -55,7 +55,7 @@ class Search:
         if reason := self._reason_for_no_sweep():
             self._tally.sweep = f"there was no sweep, because {reason}"
         else:
-            self._sweep = Sweep(machine, self._samples, self._replay_for_sweep)
+            self._sweep = Sweep(machine, self._samples, self._replay_for_sweep, options.max_examples)
         self._saved: SavedSteps | None = None
         if self._can_replay and options.database is not None and not ignores_database(machine):
             self._saved = SavedSteps(options.database, machine, self._samples)
@@ -78,7 +78,7 @@ class Search:
         if self._obstacle:
             return self._obstacle
         if FAULT_KINDS.isdisjoint(self._machine._palm_step_fault_kinds()) and not self._machine.palm_durations:
-            return "the machine has none of the faults kill, pause and delay"
+            return "the machine has none of the faults kill, pause, delay, refuse and lose-reply"
         return "" if Phase.generate in self._options.phases else "the phase `generate` is off"
 
     def _reuse(self) -> Failure | None:

@@ -26,7 +26,7 @@ from palm.testing.machine.history import Call
 from palm.testing.machine.model_tally import Passed
 from palm.testing.machine.planned_calls import PlannedCall
 from palm.testing.machine.search.fault_plans import FaultPlanner, make_calls, steps_of
-from palm.testing.machine.search.paths import CallSequence, Path, paths_in
+from palm.testing.machine.search.paths import CallSequence, path_of_last
 from palm.testing.machine.search.steps import WAIT, Failure, Machine, Replay, Step
 from palm.testing.machine.tally import plural
 
@@ -119,7 +119,7 @@ class ExpirySweep:
     def learn(self, probed: CallSequence) -> None:
         self._sequences.setdefault(probed.key, probed)
 
-    def run(self, max_runs: int) -> Failure | None:
+    def run(self, max_runs: float) -> Failure | None:
         """Make at most `max_runs` runs, and as many again for the other paths, so that they displace nothing."""
         sequences = sorted(self._sequences.values(), key=lambda sequence: sequence.cost)
         expiries = [expiry for sequence in sequences for expiry in self._new_expiries_of(sequence)]
@@ -131,7 +131,7 @@ class ExpirySweep:
             failure = self._run_queue(2 * max_runs, OTHER_PATH)
         return failure
 
-    def _run_queue(self, max_runs: int, max_rank: float = inf) -> Failure | None:
+    def _run_queue(self, max_runs: float, max_rank: float = inf) -> Failure | None:
         while self._queue and self._queue[0].rank <= max_rank and self._runs < max_runs:
             planned = self._queue.pop(0)
             if planned.crossing in self._known:
@@ -165,7 +165,8 @@ class ExpirySweep:
     def _new_expiries_of(self, sequence: CallSequence) -> Iterator[_Expiry]:
         for expiry in self._expiries_of(sequence):
             functions = frozenset(call.function.name for call in expiry.affected)
-            if self._is_new((expiry.duration_s, _path_of_last(sequence), functions)):
+            path = path_of_last(sequence)
+            if self._is_new((expiry.duration_s, path.writes, path.outcome, functions)):
                 is_first = self._is_new((expiry.duration_s, functions))
                 yield expiry._replace(extra_rank=NO_EXPIRY if not functions else 0 if is_first else KNOWN_EXPIRY)
 
@@ -341,11 +342,6 @@ def _last_change(answers_at: Callable[[int], object], from_ns: int, until_ns: in
         else:
             from_ns = middle_ns
     return from_ns, until_ns
-
-
-def _path_of_last(sequence: CallSequence) -> Path:
-    *_, (path, _) = paths_in(sequence.calls, sequence.model)
-    return path
 
 
 def _neighbor_of(call: Call, followers: Mapping[str, Sequence[Call]]) -> Call | None:

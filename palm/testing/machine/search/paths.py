@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import accumulate, pairwise, takewhile
+from itertools import accumulate, pairwise
 from math import inf
 from typing import Any, NamedTuple
 
+from palm.search.planner import Aim, aim_of
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.places import Place, command_of, is_lasting_write, may_write, place_of
-from palm.sim.timeline.model import STORE_NOT_READY, Step, Timeline
+from palm.sim.places import is_lasting_write, may_write
+from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Step
 from palm.sim.timeline.targets import is_transaction_control
 from palm.sim.user_code.effects import SQL_KINDS
 from palm.testing.machine.clock import Clock, rounded
@@ -22,24 +23,39 @@ MAX_CALLS_BEFORE_A_RACE = 25
 """Finding the cause of a refusal, or the fewest calls before a race, takes quadratic time."""
 
 
+class Context(NamedTuple):
+    """A lasting write, and the writes from the previous lasting one to the next. Only those depend on its fault."""
+
+    write: Aim
+    before: frozenset[Aim]
+    after: frozenset[Aim]
+
+
 class Path(NamedTuple):
     """A way through a function. A repeat or a refusal often writes on the same lines as a success does.
 
     Attributes:
-        stacks: The `stack_of` each of its `evident_writes`.
-        places: The places of all its writes.
+        operations: All its operations, including the reads.
+        needs_state: Whether the model would treat the call differently without the earlier calls.
     """
 
     function: str
-    stacks: frozenset[Hashable]
-    places: frozenset[Place]
+    writes: frozenset[Context]
+    operations: frozenset[Aim]
     refusal: str
     changes_model: bool
+    needs_state: bool
 
     @property
-    def outline(self) -> Path:
-        """The path without its places. The sweep tries one path of each outline before any other."""
-        return self._replace(places=frozenset())
+    def outcome(self) -> Hashable:
+        return self.function, self.refusal, self.changes_model
+
+    @property
+    def parts(self) -> set[Hashable]:
+        """The sweep probes a path only for a part that it has not seen, since paths multiply with each branch."""
+        parts: set[Hashable] = {(write, self.outcome) for write in self.writes}
+        parts.update((operation, self.changes_model, self.needs_state) for operation in self.operations)
+        return parts | {self.outcome} if self.changes_model else parts
 
 
 class CallSequence(NamedTuple):
@@ -48,7 +64,6 @@ class CallSequence(NamedTuple):
     Attributes:
         payloads: All the payloads of the random example that the calls come from.
         rivals: The call, if any, that races the last one.
-        is_doubtful: Whether the last call may have taken its path only because another overlapped it.
         clock: The machine's clock. With one, the calls keep the long pauses between them.
     """
 
@@ -56,7 +71,6 @@ class CallSequence(NamedTuple):
     model: Model
     payloads: list[tuple[str, Any]]
     rivals: tuple[Call, ...] = ()
-    is_doubtful: bool = False
     clock: Clock | None = None
 
     @property
@@ -81,10 +95,10 @@ class CallSequence(NamedTuple):
 
     @property
     def cost(self) -> tuple[bool, int]:
-        """A sequence without overlaps, redeliveries and errors is the likeliest to reach its path again."""
+        """A sequence without redeliveries and errors is the likeliest to reach its path again."""
         made = (call for call in self.calls if call.called)  # and not only proposed by the model
         is_disturbed = any(len(call.runs) != 1 or call.error for call in made)
-        return self.is_doubtful or is_disturbed, len(self.calls) + len(self.waits_s)
+        return is_disturbed, len(self.calls) + len(self.waits_s)
 
     def is_better_than(self, other: CallSequence | None) -> bool:
         """Among equal sequences, the shortest payloads are the likeliest to share arguments with other calls."""
@@ -99,43 +113,32 @@ class CallSequence(NamedTuple):
         return self._replace(calls=_fewest_calls(self.calls, self.model, self.rivals))
 
 
-def stack_of(step: Step) -> Hashable:
-    """Return a key for the code in a step's own thread. It also tells apart a library's writes at one place."""
-    return step.kind, command_of(step), step.source, step.stack
-
-
 def writes_of(call: Call) -> list[Step]:
     """Return the call's lasting writes, and the writes inside its transactions."""
+    return [step for step in _operations_of(call) if is_write(step)]
+
+
+def is_write(step: Step) -> bool:
+    is_control = step.kind in SQL_KINDS and is_transaction_control(step, excluding=("COMMIT", "RELEASE"))
+    return may_write(step) and not is_control and step.outcome != STORE_NOT_READY
+
+
+def contexts_of(call: Call) -> dict[Step, Context]:
+    """Return the context of each lasting write in the runs that were not cut short."""
+    contexts, writes = {}, writes_of(call)
+    for run in {step.execution for step in writes if step.execution and step.execution.outcome != "killed"}:
+        steps = [step for step in writes if step.execution is run]
+        aims = [aim_of("", step) for step in steps]
+        ends = [0, *(index for index, step in enumerate(steps) if is_lasting_write(step)), len(steps)]
+        for previous, index, following in zip(ends, ends[1:], ends[2:], strict=False):
+            before, after = frozenset(aims[previous:index]), frozenset(aims[index + 1 : following + 1])
+            contexts[steps[index]] = Context(aims[index], before, after)
+    return contexts
+
+
+def _operations_of(call: Call) -> list[Step]:
     steps = (step for step, phase in call.moments if phase == "before" and step.outcome != STORE_NOT_READY)
-    return [step for step in steps if may_write(step) and not _is_control(step, excluding=("COMMIT", "RELEASE"))]
-
-
-def writes_beside_calls(history: Sequence[Call], timeline: Timeline) -> list[Step]:
-    """Return the lasting writes of the server's tasks and threads, between the first call and the first fault.
-
-    After a fault, they would include those of `on_start`.
-    """
-    own = {step for call in history for step, _ in call.moments}
-    if not own:
-        return []
-    first = min(own, key=lambda step: step.index)
-    undisturbed = takewhile(lambda step: not step.is_fault, timeline.steps)
-    others = (step for step in undisturbed if step.index > first.index and step.server == first.server)
-    return [step for step in others if step not in own and step.source and is_lasting_write(step)]
-
-
-def evident_writes(writes: Sequence[Step]) -> list[Step]:
-    """Leave out the queries, and SQLite's commits of nothing. These seldom write, so their faults come last."""
-    evident, has_uncommitted = [], False
-    for step in writes:
-        if step.writes and (has_uncommitted or step.kind != "sqlite" or not _is_control(step)):
-            evident.append(step)
-            has_uncommitted |= step.is_uncommitted
-    return evident
-
-
-def _is_control(step: Step, excluding: tuple[str, ...] = ()) -> bool:
-    return step.kind in SQL_KINDS and is_transaction_control(step, excluding)
+    return [step for step in steps if step.kind not in (START, AWAIT, RETURN)]
 
 
 def paths_in(history: Sequence[Call], model: Model) -> Iterator[tuple[Path, list[Call]]]:
@@ -143,13 +146,19 @@ def paths_in(history: Sequence[Call], model: Model) -> Iterator[tuple[Path, list
     sources = {source for call in history for source in call.sources}
     state, earlier = model.start, list[Call]()
     for call in sorted(history, key=lambda call: (call.ended_ns, call.returned or 0)):
-        after, writes = model.state_after(state, call), writes_of(call)
-        stacks, places = frozenset(map(stack_of, evident_writes(writes))), frozenset(map(place_of, writes))
+        after, steps = model.state_after(state, call), _operations_of(call)
+        writes, operations = frozenset(contexts_of(call).values()), frozenset(aim_of("", step) for step in steps)
         refusal = "" if call.has_result else describe(call.error or call.answer)
-        yield Path(call.function.name, stacks, places, refusal, after != state), [*earlier, call]
-        if stacks or after != state or call in sources:
+        needs_state = model.predict(state, call) != model.predict(model.start, call)
+        yield Path(call.function.name, writes, operations, refusal, after != state, needs_state), [*earlier, call]
+        if any(step.writes for step in steps) or after != state or call in sources:
             earlier.append(call)
         state = after
+
+
+def path_of_last(sequence: CallSequence) -> Path:
+    *_, (path, _) = paths_in(sequence.calls, sequence.model)
+    return path
 
 
 def needs_overlap(calls: list[Call], history: Sequence[Call], model: Model) -> bool:
