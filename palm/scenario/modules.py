@@ -22,6 +22,8 @@ _LIBRARIES_WITH_REGISTRY = ("prometheus_client", "sqlmodel")
 
 unloaded_files: set[str] = set()
 """The files of the modules that this process has imported successfully, and then unloaded."""
+_library_modules: set[str] = set()
+"""The modules that are not the user's. Looking at all of them in each run would take a fifth of its time."""
 
 
 class Module(NamedTuple):
@@ -83,7 +85,7 @@ def unload(modules: Collection[Module]) -> dict[str, ModuleType]:
     """Remove the modules that `loaded_with` selects and their registries from `sys.modules`, and return them."""
     if not modules:
         return {}
-    libraries = [name for name in sys.modules if _package_of(name) in _LIBRARIES_WITH_REGISTRY]
+    libraries = _modules_in(_LIBRARIES_WITH_REGISTRY)
     unloaded = {name: sys.modules.pop(name) for name in dict.fromkeys([*loaded_with(modules), *libraries])}
     unloaded_files.update(map(_file_of, unloaded.values()))
     return unloaded
@@ -93,13 +95,18 @@ def loaded_with(modules: Collection[Module]) -> list[str]:
     """Return the names of the loaded modules in these modules' packages, and in the user's packages next to them."""
     packages = {_package_of(module.name) for module in modules}
     roots = {module.root for module in modules}
-    for name, loaded in list(sys.modules.items()):
-        file = _file_of(loaded)
-        is_neighbour = any(file.startswith(f"{root}{os.sep}{_package_of(name)}") for root in roots)
-        if is_neighbour and is_user_file(file):
+    for name in sys.modules.keys() - _library_modules:
+        file = _file_of(sys.modules[name])
+        if file and not is_user_file(file):
+            _library_modules.add(name)
+        elif any(file.startswith(f"{root}{os.sep}{_package_of(name)}") for root in roots):
             packages.add(_package_of(name))
-    packages -= {"palm", "__main__", *sys.stdlib_module_names}
-    return [name for name in sys.modules if _package_of(name) in packages]
+    return _modules_in(packages.difference(("palm", "__main__"), sys.stdlib_module_names))
+
+
+def _modules_in(packages: Collection[str]) -> list[str]:
+    prefixes = tuple(packages)
+    return [name for name in sys.modules if name.startswith(prefixes) and _package_of(name) in packages]
 
 
 def _file_of(module: ModuleType) -> str:
