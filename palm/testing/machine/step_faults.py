@@ -83,7 +83,8 @@ def position_of(step: Step, steps: Sequence[Step]) -> int:
 
 
 def _is_poll(step: Step) -> bool:
-    return step.is_journal and step.source is None
+    """The commit of `aenqueue` has no source either, because a thread makes it."""
+    return step.is_journal and step.source is None and not step.writes
 
 
 @dataclass(slots=True)

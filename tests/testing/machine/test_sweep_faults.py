@@ -21,6 +21,7 @@ from palm.sim.places import following_places
 from palm.testing import ModelMachine
 from palm.testing.machine.search.steps import as_code
 from tests.support.examples import sampled
+from tests.support.tools import require
 from tests.testing.machine.test_races import variant
 from tests.testing.machine.test_search import faults_in, search, sweep_after
 
@@ -123,6 +124,27 @@ def test_request_gets_each_planned_fault_by_default_and_a_stable_key_passes(wher
     sweep = sweep_after(machine, [], {"pay": {}})
     assert sweep.run() is None and sweep.tried == sweep.planned
     assert faults == {*PLANNED_FAULTS, "pause"}
+
+
+def test_commit_that_a_thread_makes_for_aenqueue_gets_its_faults():
+    require("postgres")
+
+    class Till(palm.RegisteredServer):
+        @palm.rpc
+        async def pay(self) -> None:
+            await self.aenqueue("till.charge", "order")
+
+        def charge(self, order: str) -> None:
+            pass
+
+    class Machine(ModelMachine):
+        server, model, calls, faults = Till, Payments, {"pay": NOTHING}, ["kill", "refuse"]
+
+        def palm_setup(self, sim):
+            os.environ["PALM_JOURNAL"] = sim.postgres()
+
+    sweep = sweep_after(Machine, [], {"pay": {}})
+    assert sweep.run() is None and sweep.tried == sweep.planned >= 2
 
 
 def test_list_of_faults_narrows_the_sweep():
