@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from math import inf
 
 from palm.sim.timeline.model import Execution, Step, Timeline
-from palm.sim.user_code.unsupported.real_io import RealIO
 
 
 @dataclass(slots=True)
@@ -32,15 +31,6 @@ class Tally:
     results: int = 0
     errors: Counter[str] = field(default_factory=Counter)
     has_failed: bool = False
-
-
-def real_service_caveats(real_io: RealIO) -> dict[str, str]:
-    """Return a part of the summary if a server has used a real service, as it can through a driver in C."""
-    for effect in real_io.found.values():
-        if effect.is_external:
-            reason = "because the simulator cannot interleave its operations"
-            return {"real service": f"races in a real service were not tested, {reason} ({effect.finding})"}
-    return {}
 
 
 def first_fault_ns(timeline: Timeline) -> float:
