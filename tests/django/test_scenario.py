@@ -36,6 +36,13 @@ def test_later_seed_reuses_the_models_and_equals_a_first_run(project):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
+def test_example_passes_the_default_search(project):
+    ended = simulate(project, "--explore")
+    assert ended.returncode == 0 and "refuse" in ended.stdout, ended.stdout
+
+
+@pytest.mark.long
 def test_worker_that_would_not_see_the_tasks_is_refused(project):
     replace(project / "crash.yaml", 'PALM_JOURNAL: "postgresql://db/shop"', 'PALM_JOURNAL: "{folder}/journal.db"')
     assert "PALM_JOURNAL must both be the PostgreSQL database" in simulate(project).stderr

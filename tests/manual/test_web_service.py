@@ -59,6 +59,15 @@ def test_double_charge_is_found_in_both_worlds(key, verdict, running, tmp_path):
     assert output.count("each_order_is_mailed: passed") == 2, output
 
 
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_example_passes_the_default_search(tmp_path):
+    require("postgres")
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
+    ended = users_project.command(tmp_path, "palm simulate crash.yaml --explore")
+    assert ended.returncode == 0 and "lost replies" in ended.stdout, ended.stdout
+
+
 @pytest.mark.parametrize(("key", "status"), [("receipt.id", 0), ("str(uuid.uuid4())", 1)])
 def test_ordinary_test_finds_the_double_charge(key, status, tmp_path):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))

@@ -62,11 +62,6 @@ class UnseenEffect(NamedTuple):
     text: str
     is_external: bool
 
-    @property
-    def finding(self) -> str:
-        """The text without its advice."""
-        return self.text.removesuffix(f": {_ADVICE}")
-
 
 class RealIO:
     """The watcher of one simulation. Only the most recently started watcher is active."""
