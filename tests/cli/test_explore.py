@@ -242,8 +242,21 @@ def test_missed_kill_is_aimed_again_and_is_inconclusive_if_it_keeps_missing(
 
     monkeypatch.setattr("palm.cli.simulate.explore_search.plan_search", plan_with_extra_write)
     code, output = explore(write(tmp_path, "os.environ.get('EXTRA') and self.cache.set('extra', 1)", SAFE))
-    assert code == expected_code and ("kept missing" in output) == bool(code)
+    assert code == expected_code and ("could not be injected" in output) == bool(code)
     assert code or "tried 1 line with 1 kill" in output
+
+
+def test_commit_of_a_delayed_task_gets_its_kill_among_the_commits_of_a_journal(tmp_path, explore):
+    require("postgres")
+    commit = (
+        "import psycopg; db = psycopg.connect('postgresql://db/x'); db.execute('SELECT 1'); db.commit(); db.close()"
+    )
+    file = write(tmp_path, "await self.aenqueue('shop.later', number, id=str(number), delay=5)", count=3)
+    file.with_suffix(".py").write_text(file.with_suffix(".py").read_text().replace("self.push(item)", commit))
+    text = file.read_text().replace("services: {", 'services: {db: {url: "postgresql://db/x"}, ')
+    file.write_text(text.replace("env: {", 'env: {PALM_JOURNAL: "postgresql://db/x", '))
+    [kill] = [kill for kill in plan_kills(file).faults if kill.function == "later"]
+    assert kill.nth == 4 and try_kill(file, kill).has_happened
 
 
 def test_reads_leave_nothing_to_try(tmp_path, explore):

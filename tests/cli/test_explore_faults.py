@@ -313,7 +313,7 @@ def test_message_that_the_fault_has_failed_is_sent_again_or_excused(name, tmp_pa
     kind, body, parts = PASSED_ON[name]
     never = "  never: [{seen: failed}, {seen: expired}]"
     code, output = explore(write(tmp_path, *body, checks=EXACTLY_ONCE, expect=never, **parts), kind)
-    assert code == 0 and ("which excused exactly-once" if name == "deadline" else "was sent again") in output
+    assert code == 0 and ("the fault excused exactly-once" if name == "deadline" else "was sent again") in output
 
 
 ANSWER = "try: " + PUSH, "except redis.RedisError: raise palm.ApplicationError('later')"
@@ -325,7 +325,7 @@ def test_application_error_and_at_most_once_are_not_sent_again(body, options, ch
     file = write(tmp_path, *body, options=options, checks=EXACTLY_ONCE, check=f"assert {{*numbers('log')}} == {check}")
     code, output = explore(file, "refuse")
     assert code == expected_code and "so it was sent again" not in output and "BROKEN  exactly-once" not in output
-    assert ("are not sent again" if code else "which excused exactly-once") in output
+    assert ("are not sent again" if code else "the fault excused exactly-once") in output
 
 
 def test_message_that_fails_without_the_fault_is_not_sent_again(tmp_path, explore):
@@ -363,7 +363,7 @@ CHARGED_IF_PLACED = "assert set(map(int, cache.smembers('charged'))) == {0, 1} -
         ([CHARGE, RECORD], "refuse", 1),
         ([CHARGE, f"try: {RECORD}", f"except redis.RedisError: {REFUND}"], "refuse", 0),
         ([CHARGE, f"try: {RECORD}", f"except redis.RedisError: {REFUND}"], "lose-reply", 1),
-        ([f"try: {CHARGE}; {RECORD}", f"except redis.RedisError: {REFUND}"], "", 0),
+        (["try:", f"    {CHARGE}", f"    {RECORD}", f"except redis.RedisError: {REFUND}"], "", 0),
     ],
 )
 def test_resend_does_not_hide_what_a_failed_message_leaves_behind(body, kind, expected_code, tmp_path, explore):
@@ -375,6 +375,59 @@ def test_resend_does_not_hide_what_a_failed_message_leaves_behind(body, kind, ex
         assert replayed.trace_hash == saved.found.trace and "not refunded" in replayed.checks[1].why
         write(tmp_path, f"try: {CHARGE}; {RECORD}", f"except redis.RedisError: {REFUND}", check=CHARGED_IF_PLACED)
         assert run(saved, 1).verdict.value == "holds"
+
+
+@pytest.mark.parametrize(
+    ("first", "also"),
+    [
+        ("open(os.environ['DATA'] + str(number), 'w').close()", "os.path.exists(os.environ['DATA'] + '0')"),
+        ("pass", "all('cancelled' in item.error for item in history.received['main'] if item.error)"),
+    ],
+)
+def test_check_that_expects_more_of_a_failed_message_is_judged_before_the_resend(first, also, tmp_path, explore):
+    body = first, "try:", f"    {CHARGE}", f"    {RECORD}", "except redis.RedisError: raise RuntimeError('cancelled')"
+    code, output = explore(write(tmp_path, *body, count=2, check=f"assert {also}; {CHARGED_IF_PLACED}"), "refuse")
+    assert code == 1 and "not refunded" in output
+
+
+@pytest.mark.parametrize("has_leak", [True, False])
+def test_program_whose_call_times_out_hides_no_leaked_lock(has_leak, tmp_path, explore):
+    body = ("self.lock.acquire()", PUSH, "self.lock.release()") if has_leak else (f"with self.lock: {PUSH}",)
+    program = (
+        "def main(client): assert connect().incr('starts') < 2 or HAS_LEAK; client.call('shop.order', 1, timeout=4)"
+    )
+    parts = {"start": "self.lock = threading.Lock()", "more": program.replace("HAS_LEAK", str(has_leak))}
+    code, output = explore(write(tmp_path, *body, work=PROGRAM, **parts), "refuse,delay")
+    assert code == has_leak and ("give the call a longer timeout" in output) != has_leak
+
+
+DIRECT_JOB = """
+def main(client):
+    with open(source := os.environ['DATA'] + '.jsonl', 'w') as file:
+        file.write('{"n": 1}')
+    client.run('job', palm.Files(source), 'shop.order', into=palm.Files(source + '.out/{id}.jsonl'), direct='shipped')
+"""
+TOTAL = """
+class Total(palm.ReduceServer):
+    def add(self, left: int, right: int) -> int:
+        connect().sadd('seen', left)
+        return left + right
+"""
+
+
+def test_row_of_a_direct_job_that_cannot_be_sent_again_is_excused(tmp_path, explore):
+    parts = {"hint": "dict", "returns": "dict", "more": DIRECT_JOB, "check": "assert cache.get('k')"}
+    file = write(tmp_path, "self.cache.set('k', 1)", "return number", work=PROGRAM, **parts)
+    code, output = explore(file, "refuse")
+    assert code == 0 and "the fault excused" in output
+
+
+def test_reduction_that_a_refusal_has_failed_is_excused(tmp_path, explore):
+    check = "assert history.results['main'] == [b'3']"
+    file = write(tmp_path, "return number", route="shop.order, stock.add", job="window: 3", more=TOTAL, check=check)
+    file.write_text(file.read_text().replace('Stock", host: one, functions: [take]', 'Total", host: one'))
+    code, output = explore(file, "refuse")
+    assert code == 0 and "the fault excused custom" in output
 
 
 def test_check_that_raises_for_a_failed_message_does_not_hide_one_that_allows_for_it(tmp_path, explore):
@@ -440,10 +493,11 @@ def test_fault_that_displaces_a_step_of_the_script_is_not_inconclusive(tmp_path,
     assert explore(write(tmp_path, "self.cache.get('k')", PUSH, work=work), "delay")[0] == 0
 
 
-def test_task_that_a_refusal_fails_for_good_breaks_the_run(tmp_path, explore):
+@pytest.mark.parametrize(("options", "expected_code"), [("", 1), ("at_most_once=True", 0)])
+def test_task_that_a_refusal_fails_breaks_the_run_if_it_could_retry(options, expected_code, tmp_path, explore):
     enqueue = "self.enqueue('stock.take', number, id=str(number))"
-    code, output = explore(write(tmp_path, enqueue, stock=TAKE, count=1), "refuse")
-    assert code == 1 and "BROKEN  tasks" in output
+    code, output = explore(write(tmp_path, enqueue, stock=TAKE, stock_options=options, count=1), "refuse")
+    assert code == expected_code and ("BROKEN  tasks" in output) == bool(code)
 
 
 ENGINE = """
@@ -555,7 +609,7 @@ def test_message_may_not_return_the_result_of_the_failed_one(tmp_path, explore):
 def test_call_of_a_program_is_sent_again_or_may_raise(call, options, expected_code, tmp_path, explore):
     file = write(tmp_path, PUSH, work=PROGRAM, more=f"def main(client): {call}", options=options)
     code, output = explore(file, "refuse")
-    assert code == expected_code and ("which excused program" in output) == bool(options)
+    assert code == expected_code and ("the fault excused program" in output) == bool(options)
     assert "fails as it is written" not in output
 
 
@@ -612,7 +666,7 @@ def test_instance_that_no_longer_starts_is_a_bug(tmp_path, explore):
 def test_program_may_raise_the_timeout_of_its_call(options, arguments, tmp_path, explore):
     program = f"def main(client): client.call('shop.order', 1{arguments})"
     code, output = explore(write(tmp_path, PUSH, work=PROGRAM, more=program, options=options), "delay")
-    assert code == 0 and ("which excused" if arguments else "was sent again") in output
+    assert code == 0 and ("the fault excused" if arguments else "was sent again") in output
 
 
 @pytest.mark.parametrize("kind", ["delay", "refuse"])

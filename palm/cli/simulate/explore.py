@@ -169,9 +169,9 @@ def _summary(search: FaultSearch) -> str:
         summary += f", of which {len(search.failures)} failed"
     if resent := [outcome for outcome in search.tried if outcome.resent]:
         summary += f"; in {_counted(len(resent), 'run')} a failed message was sent again"
-    if excused := [outcome for outcome in search.tried if outcome.excused and outcome.failed and not outcome.broken]:
+    if excused := [outcome for outcome in search.tried if outcome.excused and not outcome.broken]:
         checks = ", ".join(dict.fromkeys(check.check for outcome in excused for check in outcome.excused))
-        summary += f"; in {_counted(len(excused), 'run')} the fault reached the caller, which excused {checks}"
+        summary += f"; in {_counted(len(excused), 'run')} the fault excused {checks}"
     if void := [outcome for outcome in search.outcomes if outcome.why_void]:
         summary += f"; {_counted(len(void), 'other run')} proved nothing"
     if not search.is_complete or len(search.files) < len(search.failures):

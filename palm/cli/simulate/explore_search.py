@@ -48,16 +48,19 @@ class FaultSearch:
 
     def run(self, jobs: int, *, keep_going: bool, quiet: bool) -> None:
         accepted = self._scenario.expect.allow_blind
+        if self.plan.baseline.verdict is Verdict.BROKEN:
+            return
         if any(spot.cause == REAL_SERVICE and spot.cause not in accepted for spot in self.plan.blind_spots):
             return  # each run would repeat its effects on that service
         self._try(self.plan.faults, jobs, keep_going=keep_going, quiet=quiet)
         for _ in range(MAX_REPLANS):
-            missed = {outcome.fault.aim for outcome in self.missed if not outcome.has_happened}
+            missed = {outcome.fault.aim: outcome.fault for outcome in self.missed if not outcome.has_happened}
             if not missed or not self.is_complete:
                 break
-            # A first run differs from the later ones if it fills a library's cache, for example.
+            # A first run differs from the later ones if it fills a library's cache. It also skips less idle time.
+            scenario = self.trials.scenario_without(next(iter(missed.values())))
             self.outcomes = [one for one in self.outcomes if one.has_happened or one.broken]
-            again = [one for one in plan_search(self._scenario, self.task.seed, self.kinds).faults if one.aim in missed]
+            again = [one for one in plan_search(scenario, self.task.seed, self.kinds).faults if one.aim in missed]
             self._try(again, 1, keep_going=keep_going, quiet=quiet)
         for failure in self.failures if keep_going else self.failures[:1]:
             subject = "program" if failure.fault.server in self.plan.baseline.history.programs else "server"
@@ -88,7 +91,8 @@ class FaultSearch:
     def why_blind(self) -> str:
         """Why the search is inconclusive if it has found no failure, or ""."""
         lost = [one.fault for one in self.missed if not one.has_happened and self.is_complete]
-        texts = (f"the {noun_of(fault.kind)} of {describe_location(fault)} kept missing it" for fault in lost)
+        text = "the {} of {} could not be injected, because the runs differed before it"
+        texts = (text.format(noun_of(fault.kind), describe_location(fault)) for fault in lost)
         spots = [*self.plan.blind_spots, *(BlindSpot(UNSEEN_WRITES, text) for text in texts)]
         return why_inconclusive(spots, self._scenario.expect.allow_blind, "expect: {{allow_blind: {}}}")
 

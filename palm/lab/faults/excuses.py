@@ -1,7 +1,7 @@
 """Finds the built-in checks that fail only because a fault has held up a message, or failed one for good.
 
 A correct server may pass such an error on to its caller, who cannot send an `at_most_once` or an expired message again.
-A failed task excuses nothing, since nobody was told.
+A failed task excuses nothing else, since nobody was told.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ class Excuses:
     Attributes:
         failed: The messages that such a failure has ended.
         expired: Those that have passed their deadline.
+        unrepeatable: The messages, if they are known, of a direct job or a reduction whose function has raised such an
+            error. No caller can send those again. None if there is no such error.
         unexplained: The other messages of the load that have failed since the fault.
     """
 
@@ -51,7 +53,7 @@ class Excuses:
         entries, resending = result.history.entries, tracing.resending
         self._failures = [entry for entry in entries if entry.kind in _FAILURES and entry.at >= fault.at_ns]
         self._keys = {(key.caller, key.sequence): key for key in resending.calls}
-        self._is_stuck = self._has_stuck_function()
+        self.is_stuck = self._has_stuck_function()
         expiries = self._explained_expiries()
         self.expired = [self._keys[end.job, end.sequence] for end in expiries if (end.job, end.sequence) in self._keys]
         if any(
@@ -59,6 +61,7 @@ class Excuses:
         ):  # a program's jobs have no names
             hit = (key for key, calls in resending.calls.items() if fault.step.execution in calls)
             self.expired += [key for key in hit if key.caller in result.history.programs]
+        self.unrepeatable = self._find_unrepeatable()
         self.failed = [*as_messages(resending.explained), *map(_as_message, expiries)]
         failed = {message[:2] for message in self.failed}
         self._ends = [end for end in self._failures if (end.job, end.sequence) in failed]
@@ -66,8 +69,16 @@ class Excuses:
 
     def covers(self, check: CheckResult, scenario: Scenario, usual: Usual) -> bool:
         """Whether a check that does not hold would hold if the failed messages had their results in time."""
-        if self._is_stuck:
+        if self.is_stuck:
             return False
+        if check.check == "tasks":  # it cannot have `retries`, and its author has chosen to risk a loss
+            raised = [
+                call
+                for call in self._tracing.timeline.executions
+                if call.function == check.subject and call.has_own_error
+            ]
+            is_explained = raised and all(call in self._tracing.judge.causes for call in raised)
+            return bool(is_explained) and check.subject in self._tracing.at_most_once
         if check.check == "program":
             return self._covers_program(check.subject)
         if check.check in ("in-order", "per-key-order", "latency", "goodput"):
@@ -111,6 +122,18 @@ class Excuses:
                 names = jobs[check.job].client_job_names
                 again += [run_check(replace(check, job=name), history, {}, jobs) for name in names]
         return [other.verdict for other in again if other.check == result.check]
+
+    def _find_unrepeatable(self) -> list[MessageKey] | None:
+        resending, causes = self._tracing.resending, self._tracing.judge.causes
+        judged = resending.resent.keys() | resending.explained.keys() | set(self.expired)
+        last_tries = {
+            (key, call.function, call.payload): call
+            for key, calls in resending.calls.items()
+            if key not in judged
+            for call in calls
+        }
+        keys = [key for (key, _, _), call in last_tries.items() if call in causes]
+        return keys if keys or any(call.is_reduction for call in causes) else None
 
     def _explained_expiries(self) -> list[Entry]:
         """A message that is sent later may wait behind the fault, but must not expire once the backlog is gone."""

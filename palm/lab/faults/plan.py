@@ -8,8 +8,7 @@ from itertools import count
 from typing import NamedTuple
 
 from palm.lab.faults.step import Fault, operation_of
-from palm.scenario.actions.services import is_counted
-from palm.scenario.checks.verdict import Verdict
+from palm.scenario.actions.services import is_counted, is_dispatchers
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.run.tracing import Tracing
 from palm.scenario.scenario import Scenario
@@ -42,7 +41,7 @@ class Usual(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The result of a scenario as it is written, and the faults to try. There are none if it breaks without them.
+    """The result of a scenario as it is written, and the faults to try.
 
     Attributes:
         blind_spots: The effects that can get no fault.
@@ -63,10 +62,13 @@ def plan_search(scenario: Scenario, seed: int, kinds: Collection[str] | None = N
     if changed_later := tracing.file_reads.missed_names:
         baseline = run(scenario, seed, tracing=(tracing := Tracing(is_whole=True, changing_files=changed_later)))
     programs = {program.id for program in scenario.programs}
+    servers = scenario.world.servers
     steps = [
-        step for step in tracing.timeline.steps if step.server in programs or step.server in scenario.world.servers
+        step
+        for step in tracing.timeline.steps
+        if step.server in programs or (step.server in servers and not is_dispatchers(step))
     ]
-    planned = [] if baseline.verdict is Verdict.BROKEN else plan_faults(steps, lambda step: step.server in programs)
+    planned = plan_faults(steps, lambda step: step.server in programs)
     taken = {step.id for step in scenario.script}
     faults, spared = [], []
     for fault in planned:
@@ -78,7 +80,7 @@ def plan_search(scenario: Scenario, seed: int, kinds: Collection[str] | None = N
         elif operation_of(fault.step) and not (fault.fault == "kill" and fault.step in tracing.last_replicas):
             taken.add(id := next(id for number in count(1) if (id := f"{kind}-{number}") not in taken))
             faults.append(_as_step(fault, id, kind, steps, scenario))
-    foreign = [name for name, server in scenario.world.servers.items() if server.run.command]
+    foreign = [name for name, server in servers.items() if server.run.command]
     text = "the server {} is not written in Python, so its own writes and requests got no faults"
     spots = [*baseline.blind_spots, *(BlindSpot(UNSEEN_WRITES, text.format(name)) for name in foreign)]
     return Plan(baseline, tracing, _usual(baseline, tracing), faults, spots, list(dict.fromkeys(spared)))

@@ -30,7 +30,7 @@ from palm.sim.timeline.model import Timeline
 _NEVER = 10**9
 _OWN_CHECKS = ("custom", "program")
 _COVERAGE_CHECKS = ("sometimes ", "faults must-bite", "chaos must-bite")
-_tolerant: dict[tuple[UUID, frozenset[MessageKey]], tuple[list[Target], tuple[int, ...]]] = {}
+_tolerant: dict[tuple[UUID, frozenset[MessageKey]], tuple[set[Target], tuple[int, ...]]] = {}
 """The results of `_checks_that_allow_failure`. They outlive the copy of `Trials` that a worker process gets."""
 
 
@@ -104,6 +104,10 @@ class Trials:
             return replace(outcome, broken=[], why_void=reason)
         return outcome
 
+    def scenario_without(self, fault: Fault) -> Scenario:
+        """Return the scenario with a step that never fires, but keeps the run going as the fault's does."""
+        return self._scenario_with(replace(fault, nth=_NEVER, id=f"no-{fault.id}"))
+
     def account_of(self, outcome: Outcome, without_fault: Timeline) -> str:
         """Describe what followed the fault of a failed run, or return "" if the run cannot be repeated."""
         tracing = Tracing(is_whole=True, usual_ns=self._usual.longest_ns)
@@ -118,7 +122,7 @@ class Trials:
     def _is_broken_by_time(self, outcome: Outcome) -> bool:
         if not outcome.broken:
             return False
-        scenario = self._scenario_with(replace(outcome.fault, nth=_NEVER, for_s=None))
+        scenario = self.scenario_without(replace(outcome.fault, for_s=None))
         # A step that never fires lasts until the settle period, and the run ends a little later.
         limit_ns = round(outcome.simulated_s * NANOSECONDS) - SETTLE_NS + scenario.clock.settle_ns
         clock = replace(scenario.clock, limit_ns=max(limit_ns, scenario.clock.settle_ns))
@@ -165,16 +169,21 @@ class Trials:
         if reason := self._why_program_gave_up(result, tracing):
             return replace(outcome, broken=[], why_void=reason), frozenset()
         if isinstance(result, Result):
-            excuses = Excuses(tracing, injected, result)
-            outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
-            outcome = outcome.excusing(
-                [one for one in outcome.not_holding if excuses.covers(one, scenario, self._usual)]
-            )
-            own = [check for check in outcome.not_holding if check.check in _OWN_CHECKS]
-            if excuses.expired and own:  # no caller sends a message again after its deadline
-                tolerant, _ = self._checks_that_allow_failure(frozenset(excuses.expired))
-                outcome = outcome.excusing([check for check in own if (check.check, check.subject) not in tolerant])
+            outcome = self._with_excuses(outcome, Excuses(tracing, injected, result), scenario)
         return outcome, frozenset(tracing.resending.resent)
+
+    def _with_excuses(self, outcome: Outcome, excuses: Excuses, scenario: Scenario) -> Outcome:
+        outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
+        outcome = outcome.excusing([one for one in outcome.not_holding if excuses.covers(one, scenario, self._usual)])
+        # Without a resend, a check that was written for kills would fail on a correct server.
+        if excuses.unrepeatable is not None and not excuses.is_stuck:
+            messages, doubtful = excuses.unrepeatable, [one for one in outcome.not_holding if one.check != "tasks"]
+        elif excuses.expired:
+            messages, doubtful = excuses.expired, [one for one in outcome.not_holding if one.check in _OWN_CHECKS]
+        else:
+            return outcome
+        tolerant = self._checks_that_allow_failure(frozenset(messages))[0] if messages and doubtful else set()
+        return outcome.excusing([check for check in doubtful if (check.check, check.subject) not in tolerant])
 
     def _why_program_gave_up(self, result: Result | RunFailed, tracing: Tracing) -> str:
         """A program that only drives the test can neither survive its own timeout nor be repeated."""
@@ -183,33 +192,44 @@ class Trials:
         errors = result.program_errors if isinstance(result, Result) else {}
         if errors.get(step.server) == "timeout" and step.done_ns < tracing.fault.until_ns:
             return f"the program {step.server} raised a timeout; let it retry"
+        if step.execution is not None and not step.execution.outcome:
+            return ""  # no timeout would have been long enough
         for name, end in result.history.programs.items():
-            if end.starts > self._usual.starts.get(name, 1) and name not in self._usual.job_programs:
+            has_restarted_once = end.has_ended and end.starts == self._usual.starts.get(name, 1) + 1
+            if has_restarted_once and name not in self._usual.job_programs:
                 return f"a call of the program {name} timed out, so it started again; give the call a longer timeout"
         return ""
 
-    def _checks_that_allow_failure(self, messages: frozenset[MessageKey]) -> tuple[list[Target], tuple[int, ...]]:
-        """Return the user's own checks that pass if these messages fail before their first write, and the positions of
-        the custom ones in `finally`.
+    def _checks_that_allow_failure(self, messages: frozenset[MessageKey]) -> tuple[set[Target], tuple[int, ...]]:
+        """Return the user's own checks that pass if these messages fail before their first write or request, and the
+        positions of the custom ones in `finally`.
         """
         if (self._id, messages) not in _tolerant:
             scenario = load(self._task.path)
             custom = {i: check for i, check in enumerate(scenario.expect.finally_) if isinstance(check, Custom)}
-            passed = self._checks_that_pass(messages, tuple(custom)) if custom or scenario.programs else []
-            if passed is None:  # one check has raised, which tells nothing about the others
-                alone = (self._checks_that_pass(messages, (index,)) for index in custom if len(custom) > 1)
-                passed = [target for targets in alone for target in targets or ()]
+            passed = set[Target]()
+            # A check may also expect what the function does before its first request, or its way of reporting errors.
+            for is_refused in False, True:
+                if len(passed) < len(custom) + len(scenario.programs):
+                    passed |= self._checks_that_pass(messages, tuple(custom), is_refused=is_refused)
             positions = tuple(index for index, check in custom.items() if ("custom", check.run.class_name) in passed)
             _tolerant[self._id, messages] = passed, positions
         return _tolerant[self._id, messages]
 
-    def _checks_that_pass(self, failing: frozenset[MessageKey], positions: tuple[int, ...]) -> list[Target] | None:
+    def _checks_that_pass(
+        self, messages: frozenset[MessageKey], positions: tuple[int, ...], *, is_refused: bool
+    ) -> set[Target]:
         scenario = parse(document.write(with_only_checks(self._task.path, positions)), self._task.path)
-        result = try_run(scenario, self._task.seed, tracing=Tracing(failing=failing))
-        if isinstance(result, RunFailed):
-            return None
+        tracing = Tracing(refused=messages) if is_refused else Tracing(failing=messages)
+        result = try_run(scenario, self._task.seed, tracing=tracing)
+        last_calls = (call for key in messages for call in tracing.resending.calls[key][-1:])
+        if is_refused and not any(call.outcome == "raised" for call in last_calls):
+            return set()
+        if isinstance(result, RunFailed):  # one check has raised, which tells nothing about the others
+            alone = [(index,) for index in positions if len(positions) > 1]
+            return set().union(*(self._checks_that_pass(messages, one, is_refused=is_refused) for one in alone))
         passed = (check for check in result.checks if check.verdict is Verdict.HOLDS)
-        return [Target(check.check, check.subject) for check in passed if check.check in _OWN_CHECKS]
+        return {Target(check.check, check.subject) for check in passed if check.check in _OWN_CHECKS}
 
     def _scenario_with(self, fault: Fault) -> Scenario:
         return parse(fault.added_to(self._task.path), self._task.path)

@@ -107,6 +107,13 @@ class Intercept:
         return "resend: true needs recover: true" if self.resend and not self.recover else None
 
 
+def is_dispatchers(operation: Effect | Step) -> bool:
+    """Whether a server's operation is PALM's own work in the journal. A step with `recover` does not count those,
+    because their number depends on how much idle time a run has skipped.
+    """
+    return operation.is_journal and operation.source is None and not operation.inherited_callers
+
+
 def is_counted(operation: Effect | Step, text: str, fault: str) -> bool:
     """Whether an `intercept` with this `effect` and `fault` counts an operation."""
     kind = operation.kind

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from palm.scenario.actions.services import Intercept, is_counted
+from palm.scenario.actions.services import Intercept, is_counted, is_dispatchers
 from palm.scenario.primitives import ActionResult
 from palm.scenario.run.program_load import RESTART_AFTER_NS
 from palm.search.faults import MAX_FAILED_STARTS
@@ -42,6 +42,8 @@ class Interceptor:
         is_in_server = instance is not None and action.server in (None, instance.server)
         is_in_program = name in self._clients and action.server in (None, name)
         if not is_in_server and not (is_in_program and (action.server or effect.kind == "journal")):
+            return None
+        if action.recover and is_in_server and is_dispatchers(effect):
             return None
         self._matches += 1
         if self._matches < action.nth:

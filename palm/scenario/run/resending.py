@@ -85,6 +85,8 @@ class Resending:
                 continue
             assert isinstance(payload, Failure | bytes), "this is how a failure travels"
             failure = payload if isinstance(payload, Failure) else decode_failure(payload)
+            if any(call.is_reduction for call in self.calls[key]):  # the failure has already spoilt the total
+                continue
             if self._judge.cause_of_failure(failure.kind, self.calls[key]) is None:
                 continue
             is_final = job.at_most_once or failure.ran_at_most_once or failure.status or failure.retry

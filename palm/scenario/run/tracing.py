@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any
 
 from palm.named_jobs.runner import NamedJobRunner
+from palm.runtime.user_code.declarations.functions import Function
+from palm.runtime.user_code.declarations.options import options_of
 from palm.scenario.actions.services import Intercept
 from palm.scenario.fault_names import as_fault
 from palm.scenario.model import Scenario
@@ -24,7 +26,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.places import following_places
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.model import AWAIT, CALL, RETURN, START, STORE, STREAM, Execution, Step
-from palm.sim.user_code.effects import Effect, Phase, current_process
+from palm.sim.user_code.effects import REQUEST_KINDS, Effect, Phase, Refuse, current_process
 from palm.sim.user_code.filesystem.reads import FileReads
 from palm.sim.user_code.origin import Message, current_batch
 from palm.sim.user_code.patching.patches import patched
@@ -41,11 +43,13 @@ class Tracing:
         usual_ns: The duration of the longest function without faults.
         changing_files: The base names of files whose reads are steps even before a process has changed them.
         failing: Messages that are to fail before their function starts.
+        refused: Messages whose function is to have its first request refused, each time that it runs.
 
     Attributes:
         fault: The fault of the step with `recover`, once it has happened.
         last_replicas: The steps after which a kill would destroy a store in memory.
         job_programs: The programs that have run a named job.
+        at_most_once: The functions with that option, as `server.function`.
     """
 
     def __init__(
@@ -55,6 +59,7 @@ class Tracing:
         usual_ns: int = 0,
         changing_files: Collection[str] = (),
         failing: Collection[MessageKey] = (),
+        refused: Collection[MessageKey] = (),
     ) -> None:
         self.fault: Fault | None = None
         self.last_replicas: set[Step] = set()
@@ -62,7 +67,9 @@ class Tracing:
         self.file_reads = FileReads()
         self.file_reads.are_steps, self.file_reads.take_time = True, False
         self.file_reads.expect_changes(changing_files)
-        self._is_whole, self._usual_ns, self._failing = is_whole, usual_ns, failing
+        self.at_most_once: set[str] = set()
+        self._is_whole, self._usual_ns, self._failing, self._refused = is_whole, usual_ns, failing, refused
+        self._to_refuse: set[Execution | None] = set()
         self._has_script_begun = False
         self._latest: Step | None = None
 
@@ -70,17 +77,25 @@ class Tracing:
     def watch(self, cluster: Cluster, scenario: Scenario) -> Iterator[None]:
         """Watch a cluster that has no servers yet."""
         self._cluster, inner_wrap = cluster, cluster.wrap
+        actions = [step.action for step in scenario.script if isinstance(step.action, Intercept)]
+        is_faulted = any(action.recover for action in actions)
         self.timeline = record_timeline(cluster)
+        self.timeline.has_moments = self._is_whole and is_faulted  # only the account of a fault needs them
         self.timeline.max_steps = sys.maxsize  # a scenario's load may be large, and end with a write
         self.timeline.injector, self.timeline.on_message = self._on_step, self._on_message
         outer_wrap = cluster.wrap
-        cluster.wrap = lambda instance, function: outer_wrap(instance, inner_wrap(instance, function))
+
+        def wrap(instance: str, function: Function) -> Function:
+            if options_of(function).at_most_once:
+                self.at_most_once.add(f"{instance.partition('[')[0]}.{function.__name__}")
+            return outer_wrap(instance, inner_wrap(instance, function))
+
+        cluster.wrap = wrap
         cluster.world.observers.append(self._hide)
-        if self._is_whole and RealIO.active is not None:
+        if self._is_whole and not is_faulted and RealIO.active is not None:
             RealIO.active.follow_calls()
         self.judge = Judge(self.timeline, self._usual_ns)
         self.resending = Resending(cluster, self.judge, [program.id for program in scenario.programs])
-        actions = (step.action for step in scenario.script if isinstance(step.action, Intercept))
         self.file_reads.expect_changes(os.path.basename(action.effect.partition(" ")[2]) for action in actions)
         try:
             with following_places(), self.file_reads, self.resending.installed(), self._noting_named_jobs():
@@ -127,14 +142,18 @@ class Tracing:
             is_traced = effect.kind in (START, AWAIT, RETURN, STORE, CALL, STREAM) or is_file_read
             effect.is_hidden = is_traced or not self._has_script_begun
 
-    def _on_step(self, step: Step, phase: Phase, effect: Effect) -> None:
+    def _on_step(self, step: Step, phase: Phase, effect: Effect) -> Refuse | None:
         self._latest, fault = step, self.fault
+        if step.execution in self._to_refuse and step.kind in REQUEST_KINDS and phase == "before":
+            self._to_refuse.remove(step.execution)
+            return Refuse()
         if fault is None:
             is_new_kill = self._is_whole and phase == "after" and step.writes and step.kind in (STORE, CALL, STREAM)
             if is_new_kill and has_last_replica(self._cluster, self.timeline.steps, step.instance):
                 self.last_replicas.add(step)
         elif not self._is_whole and (fault.kind == "kill" or step.at_ns > fault.end_ns + RECOVERY_NS):
             self.timeline.max_steps, self._latest = 0, None
+        return None
 
     def _on_entry(self, entry: Entry) -> None:
         if entry.kind in _EVENTS and self.timeline.injector is not None:
@@ -144,6 +163,8 @@ class Tracing:
         members = current_batch() or [message]
         for key in filter(None, (self.resending.key_of(member.header.job, member.sequence) for member in members)):
             self.resending.calls[key].append(call)
-            if key in self._failing:
+            if key in self._refused:
+                self._to_refuse.add(call)
+            elif key in self._failing:
                 self.timeline.end(call, "raised")
                 raise ConnectionError("the message has failed before its first write")

@@ -94,7 +94,8 @@ class FunctionTracer:
             self._timeline.call_log.end(execution, result)
         shown = show(result)
         self._timeline.end(execution, "returned", shown)
-        report_blocking(RETURN, f"returns {shown}")
+        if self._timeline.has_moments:
+            report_blocking(RETURN, f"returns {shown}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
         text = record_error(self._timeline, execution, error)
@@ -112,7 +113,8 @@ class FunctionTracer:
             execution = begin(payloads)
             if execution is None:
                 return function(*payloads)
-            report_blocking(START, f"starts {execution.function}")
+            if self._timeline.has_moments:
+                report_blocking(START, f"starts {execution.function}")
             try:
                 result = function(*payloads)
             except Exception as error:  # recorded, and raised again
