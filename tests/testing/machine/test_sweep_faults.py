@@ -219,7 +219,8 @@ def test_call_to_another_server_gets_a_lost_reply():
         def palm_setup(self, sim):
             sim.serve(Counter)
 
-    assert str(sweep_after(Machine, [], {"pay": {}}).run().error).startswith("pay() gave 2")
+    report = str(sweep_after(Machine, [], {"pay": {}}).run().error)
+    assert "which no order of the calls explains" in report and "was executed, but its reply was lost" in report
 
 
 # -- exceptions after a short delay -----------------------------------------------------------------------------------
