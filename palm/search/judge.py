@@ -8,6 +8,7 @@ what the function was doing.
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from traceback import walk_tb
@@ -19,6 +20,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution, Step, Timeline
 from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.user_files import is_user_file
 
 RECOVERY_NS = 30 * NANOSECONDS
 """The time that the cluster has to recover after a fault. A later timeout is a bug."""
@@ -135,7 +137,8 @@ class Judge:
                 return fault
             if fault.kind == "refuse" and _was_handed_refusal(call, chain, fault):
                 return fault
-            if fault.kind == "delay" and _has_given_up(call, chain) and not self._has_waited_in_vain(call, fault):
+            is_held_up = fault.kind == "delay" and not self._has_waited_in_vain(call, fault)
+            if is_held_up and _has_given_up(call, chain, fault, self._timeline.now()):
                 return fault
         remote = (error for error in chain if isinstance(error, errors.HandlerFailed))
         return next(filter(None, (self.cause_of_remote_error(error, call.began_ns) for error in remote)), None)
@@ -157,14 +160,19 @@ def is_timeout(chain: Iterable[BaseException]) -> bool:
     )
 
 
-def _has_given_up(call: Execution, chain: list[BaseException]) -> bool:
+def _has_given_up(call: Execution, chain: list[BaseException], delay: Fault, now_ns: int) -> bool:
     """Whether a call has raised a timeout, or any exception after it has waited or polled without success."""
-    process = current_process()
-    if is_timeout(chain) or (process and process.kernel.now - process.state.wait_expired_ns <= _CLEANUP_NS):
+    process, step = current_process(), delay.step
+    if is_timeout(chain) or (process and now_ns - process.state.wait_expired_ns <= _CLEANUP_NS):
         return True
-    # Two equal attempts may be a coincidence.
-    attempts = [(step.source, step.description, step.outcome) for step in call.effects]
-    return any(attempts.count(attempt) > 2 for attempt in attempts[-2:])
+    # A race usually ends in a library's exception, so one of the user's own needs less evidence.
+    is_deliberate = is_user_file(getattr(sys.modules.get(type(chain[0]).__module__), "__file__", None) or "<none>")
+    if call is step.execution and (
+        delay.at_ns < step.done_ns < delay.until_ns or (is_deliberate and now_ns < delay.until_ns)
+    ):
+        return True  # it has not waited for the delayed operation
+    attempts = [(effect.source, effect.description, effect.outcome) for effect in call.effects]
+    return any(attempts.count(attempt) > (1 if is_deliberate else 2) for attempt in attempts[-2:])
 
 
 def _was_handed_refusal(call: Execution, chain: list[BaseException], refusal: Fault) -> bool:

@@ -292,6 +292,11 @@ PASSED_ON = {
     "refusal in a called server's middleware": ("refuse", ["self.call('stock.take', number)"], {"more": MIDDLEWARE}),
     "refusal in a child process": ("refuse", [TAKE], {"options": "process=True"}),
     "timeout of a driver": ("delay", [IMPATIENT], {}),
+    "own error after an abandoned request": (
+        "delay",
+        ["with suppress(redis.TimeoutError): return " + IMPATIENT, "raise LookupError"],
+        {},
+    ),
     "timeout of the function": ("delay", [ASYNC_PUSH], {"define": "async def", "options": "timeout=1"}),
     "timeout of a slow function": (
         "delay",
@@ -410,7 +415,8 @@ def main(client):
 TOTAL = """
 class Total(palm.ReduceServer):
     def add(self, left: int, right: int) -> int:
-        connect().sadd('seen', left)
+        connect().set('busy', 1)
+        connect().delete('busy')
         return left + right
 """
 
@@ -422,12 +428,32 @@ def test_row_of_a_direct_job_that_cannot_be_sent_again_is_excused(tmp_path, expl
     assert code == 0 and "the fault excused" in output
 
 
-def test_reduction_that_a_refusal_has_failed_is_excused(tmp_path, explore):
-    check = "assert history.results['main'] == [b'3']"
+@pytest.mark.parametrize(
+    ("check", "expected_code"), [("assert history.results['main'] == [b'3']", 0), ("assert not cache.get('busy')", 1)]
+)
+def test_failed_reduction_excuses_only_the_checks_that_need_its_result(check, expected_code, tmp_path, explore):
     file = write(tmp_path, "return number", route="shop.order, stock.add", job="window: 3", more=TOTAL, check=check)
     file.write_text(file.read_text().replace('Stock", host: one, functions: [take]', 'Total", host: one'))
     code, output = explore(file, "refuse")
-    assert code == 0 and "the fault excused custom" in output
+    assert code == expected_code and (code or "the fault excused custom" in output)
+
+
+def test_batch_that_its_retries_have_repaired_excuses_nothing(tmp_path, explore):
+    body = (
+        "new = [n for n in number if self.cache.sadd('seen', n)]",
+        "new and self.cache.rpush('log', *new)",
+        "return number",
+    )
+    parts = {"options": "batch=3, retries=1", "hint": "list[int]", "returns": "list[int]", "job": "window: 3"}
+    assert explore(write(tmp_path, *body, check="assert len(numbers('log')) == 3", **parts), "refuse")[0] == 1
+
+
+def test_call_that_times_out_before_its_resend_is_judged_without_it(tmp_path, explore):
+    program = HANDLING_PROGRAM.format("assert not connect().scard('charged'), 'not refunded'").replace(
+        ", 1)", ", 1, timeout=5)"
+    )
+    code, output = explore(write(tmp_path, CHARGE, RECORD, work=PROGRAM, more=program), "refuse")
+    assert code == 1 and "not refunded" in output
 
 
 def test_check_that_raises_for_a_failed_message_does_not_hide_one_that_allows_for_it(tmp_path, explore):

@@ -43,8 +43,7 @@ class Excuses:
     Attributes:
         failed: The messages that such a failure has ended.
         expired: Those that have passed their deadline.
-        unrepeatable: The messages, if they are known, of a direct job or a reduction whose function has raised such an
-            error. No caller can send those again. None if there is no such error.
+        unrepeatable: The functions in which such a failure has ended a call that no caller can send again.
         unexplained: The other messages of the load that have failed since the fault.
     """
 
@@ -123,17 +122,10 @@ class Excuses:
                 again += [run_check(replace(check, job=name), history, {}, jobs) for name in names]
         return [other.verdict for other in again if other.check == result.check]
 
-    def _find_unrepeatable(self) -> list[MessageKey] | None:
-        resending, causes = self._tracing.resending, self._tracing.judge.causes
-        judged = resending.resent.keys() | resending.explained.keys() | set(self.expired)
-        last_tries = {
-            (key, call.function, call.payload): call
-            for key, calls in resending.calls.items()
-            if key not in judged
-            for call in calls
-        }
-        keys = [key for (key, _, _), call in last_tries.items() if call in causes]
-        return keys if keys or any(call.is_reduction for call in causes) else None
+    def _find_unrepeatable(self) -> set[str]:
+        if not self._result.ledger.failed and not self._failures and not any(self._result.program_errors.values()):
+            return set()  # the function's own `retries` have sufficed
+        return {call.function for call in self._tracing.judge.causes if call in self._tracing.resending.unrepeatable}
 
     def _explained_expiries(self) -> list[Entry]:
         """A message that is sent later may wait behind the fault, but must not expire once the backlog is gone."""

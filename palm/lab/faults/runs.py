@@ -30,7 +30,7 @@ from palm.sim.timeline.model import Timeline
 _NEVER = 10**9
 _OWN_CHECKS = ("custom", "program")
 _COVERAGE_CHECKS = ("sometimes ", "faults must-bite", "chaos must-bite")
-_tolerant: dict[tuple[UUID, frozenset[MessageKey]], tuple[set[Target], tuple[int, ...]]] = {}
+_tolerant: dict[tuple[UUID, frozenset[MessageKey | str]], tuple[set[Target], tuple[int, ...]]] = {}
 """The results of `_checks_that_allow_failure`. They outlive the copy of `Trials` that a worker process gets."""
 
 
@@ -167,8 +167,8 @@ class Trials:
         if injected is None or fault.is_kill or not outcome.exit_code:
             return outcome, frozenset(tracing.resending.resent)
         if reason := self._why_program_gave_up(result, tracing):
-            return replace(outcome, broken=[], why_void=reason), frozenset()
-        if isinstance(result, Result):
+            outcome = replace(outcome, broken=[], why_void=reason)
+        elif isinstance(result, Result):
             outcome = self._with_excuses(outcome, Excuses(tracing, injected, result), scenario)
         return outcome, frozenset(tracing.resending.resent)
 
@@ -176,13 +176,14 @@ class Trials:
         outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
         outcome = outcome.excusing([one for one in outcome.not_holding if excuses.covers(one, scenario, self._usual)])
         # Without a resend, a check that was written for kills would fail on a correct server.
-        if excuses.unrepeatable is not None and not excuses.is_stuck:
+        messages: Collection[MessageKey | str]
+        if excuses.unrepeatable and not excuses.is_stuck:
             messages, doubtful = excuses.unrepeatable, [one for one in outcome.not_holding if one.check != "tasks"]
         elif excuses.expired:
             messages, doubtful = excuses.expired, [one for one in outcome.not_holding if one.check in _OWN_CHECKS]
         else:
             return outcome
-        tolerant = self._checks_that_allow_failure(frozenset(messages))[0] if messages and doubtful else set()
+        tolerant = self._checks_that_allow_failure(frozenset(messages))[0] if doubtful else set()
         return outcome.excusing([check for check in doubtful if (check.check, check.subject) not in tolerant])
 
     def _why_program_gave_up(self, result: Result | RunFailed, tracing: Tracing) -> str:
@@ -200,7 +201,7 @@ class Trials:
                 return f"a call of the program {name} timed out, so it started again; give the call a longer timeout"
         return ""
 
-    def _checks_that_allow_failure(self, messages: frozenset[MessageKey]) -> tuple[set[Target], tuple[int, ...]]:
+    def _checks_that_allow_failure(self, messages: frozenset[MessageKey | str]) -> tuple[set[Target], tuple[int, ...]]:
         """Return the user's own checks that pass if these messages fail before their first write or request, and the
         positions of the custom ones in `finally`.
         """
@@ -217,13 +218,12 @@ class Trials:
         return _tolerant[self._id, messages]
 
     def _checks_that_pass(
-        self, messages: frozenset[MessageKey], positions: tuple[int, ...], *, is_refused: bool
+        self, messages: frozenset[MessageKey | str], positions: tuple[int, ...], *, is_refused: bool
     ) -> set[Target]:
         scenario = parse(document.write(with_only_checks(self._task.path, positions)), self._task.path)
         tracing = Tracing(refused=messages) if is_refused else Tracing(failing=messages)
         result = try_run(scenario, self._task.seed, tracing=tracing)
-        last_calls = (call for key in messages for call in tracing.resending.calls[key][-1:])
-        if is_refused and not any(call.outcome == "raised" for call in last_calls):
+        if is_refused and not any(call.outcome == "raised" for call in tracing.refused_calls[-len(messages) :]):
             return set()
         if isinstance(result, RunFailed):  # one check has raised, which tells nothing about the others
             alone = [(index,) for index in positions if len(positions) > 1]

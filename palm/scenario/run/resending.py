@@ -43,6 +43,7 @@ class Resending:
     Attributes:
         is_on: Whether to send messages again.
         calls: The calls of each message. A function may take a batch.
+        unrepeatable: The calls for a direct job, a reduction or a stream. PALM itself records a failure of theirs.
         resent: The messages that were sent again, with the errors that they had got.
         explained: The other messages with a failure that the fault explains, and their errors.
     """
@@ -50,6 +51,7 @@ class Resending:
     def __init__(self, cluster: Cluster, judge: Judge, programs: Collection[str]) -> None:
         self.is_on = False
         self.calls = defaultdict[MessageKey, list[Execution]](list)
+        self.unrepeatable: set[Execution] = set()
         self.resent: dict[MessageKey, str] = {}
         self.explained: dict[MessageKey, str] = {}
         self._cluster, self._judge, self._programs = cluster, judge, programs
@@ -85,7 +87,7 @@ class Resending:
                 continue
             assert isinstance(payload, Failure | bytes), "this is how a failure travels"
             failure = payload if isinstance(payload, Failure) else decode_failure(payload)
-            if any(call.is_reduction for call in self.calls[key]):  # the failure has already spoilt the total
+            if any(call in self.unrepeatable and call.has_own_error for call in self.calls[key]):
                 continue
             if self._judge.cause_of_failure(failure.kind, self.calls[key]) is None:
                 continue

@@ -42,13 +42,14 @@ class Tracing:
         is_whole: Whether to record to the end. Otherwise recording stops when the judge no longer needs it.
         usual_ns: The duration of the longest function without faults.
         changing_files: The base names of files whose reads are steps even before a process has changed them.
-        failing: Messages that are to fail before their function starts.
+        failing: Messages that are to fail before their function starts. A function's name stands for all of its own.
         refused: Messages whose function is to have its first request refused, each time that it runs.
 
     Attributes:
         fault: The fault of the step with `recover`, once it has happened.
         last_replicas: The steps after which a kill would destroy a store in memory.
         job_programs: The programs that have run a named job.
+        refused_calls: The calls of the `refused` messages.
         at_most_once: The functions with that option, as `server.function`.
     """
 
@@ -58,8 +59,8 @@ class Tracing:
         is_whole: bool = False,
         usual_ns: int = 0,
         changing_files: Collection[str] = (),
-        failing: Collection[MessageKey] = (),
-        refused: Collection[MessageKey] = (),
+        failing: Collection[MessageKey | str] = (),
+        refused: Collection[MessageKey | str] = (),
     ) -> None:
         self.fault: Fault | None = None
         self.last_replicas: set[Step] = set()
@@ -67,6 +68,7 @@ class Tracing:
         self.file_reads = FileReads()
         self.file_reads.are_steps, self.file_reads.take_time = True, False
         self.file_reads.expect_changes(changing_files)
+        self.refused_calls: list[Execution] = []
         self.at_most_once: set[str] = set()
         self._is_whole, self._usual_ns, self._failing, self._refused = is_whole, usual_ns, failing, refused
         self._to_refuse: set[Execution | None] = set()
@@ -161,10 +163,18 @@ class Tracing:
 
     def _on_message(self, call: Execution, message: Message) -> None:
         members = current_batch() or [message]
-        for key in filter(None, (self.resending.key_of(member.header.job, member.sequence) for member in members)):
+        keys = list(filter(None, (self.resending.key_of(member.header.job, member.sequence) for member in members)))
+        for key in keys:
             self.resending.calls[key].append(call)
-            if key in self._refused:
-                self._to_refuse.add(call)
-            elif key in self._failing:
-                self.timeline.end(call, "raised")
-                raise ConnectionError("the message has failed before its first write")
+        if message.header.is_direct or call.is_reduction or self._is_stream(call):
+            self.resending.unrepeatable.add(call)
+        if any(key in self._refused for key in (*keys, call.function)):
+            self._to_refuse.add(call)
+            self.refused_calls.append(call)
+        elif any(key in self._failing for key in (*keys, call.function)):
+            self.timeline.end(call, "raised")
+            raise ConnectionError("the message has failed before its first write")
+
+    def _is_stream(self, call: Execution) -> bool:
+        serving = self._cluster.instances[call.instance.partition("[")[0]][0].serving
+        return serving is not None and serving.settings.traits.kind.stateful

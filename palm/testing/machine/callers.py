@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from http import HTTPStatus
 from itertools import count
 
 from palm.client.aclient import AsyncClient
@@ -20,6 +22,8 @@ from palm.testing.machine.earlier_results import NoResult, references, resolve
 from palm.testing.machine.history import Call
 from palm.testing.machine.step_faults import StepFault, StepInjector
 from palm.testing.simulate import Simulation
+
+_TRY_AGAIN = (HTTPStatus.FAILED_DEPENDENCY, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 class Callers:
@@ -114,11 +118,20 @@ class Callers:
             )
         except ApplicationError as answer:
             call.answer = answer
+            if isinstance(answer, PalmError) and self._reports_outage(call, answer):
+                call.answer, call.error = None, answer
         except PalmError as error:
             call.error = error
         call.ended_ns = kernel.now
         if call.error is None:
             call.returned = next(self._positions)
+
+    def _reports_outage(self, call: Call, answer: ApplicationError) -> bool:
+        """Whether an application error says "try again" because a request has failed, which no model can predict."""
+        cause = self._injector.judge.causes.get(call.runs[-1]) if call.runs else None
+        if cause is None or cause.kind not in ("refuse", "lose-reply"):
+            return False
+        return answer.status in _TRY_AGAIN or self._definition.allows_error(replace(call, error=answer))
 
     def _affinity_for(self, index: int) -> str | None:
         """Return a key that prefers the instance with this index, if that is up.

@@ -13,6 +13,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
+import redis
 from hypothesis import strategies as st
 
 import palm
@@ -349,3 +350,62 @@ def test_fault_that_has_missed_its_step_is_tried_again():
     runs = runs_of(sweep)
     assert sweep.run() is None
     assert sweep.tried == sweep.planned and "at 4 places" in sweep.summary()
+
+
+# -- outages and limits -----------------------------------------------------------------------------------------------
+
+
+def redis_machine(server_class, model_class, **attributes):
+    def palm_setup(self, sim):
+        sim.redis("redis://cache")
+
+    members = {"server": server_class, "model": model_class, "calls": {"take": NOTHING}, "palm_setup": palm_setup}
+    return type("Machine", (ModelMachine,), members | {"palm_at_most_once": True, "__module__": __name__} | attributes)
+
+
+@pytest.mark.parametrize(
+    ("status", "is_listed", "is_accepted"), [(424, False, True), (409, False, False), (409, True, True)]
+)
+def test_application_error_after_a_refusal_is_no_answer_if_it_reports_an_outage(status, is_listed, is_accepted):
+    class Outage(palm.ApplicationError):
+        pass
+
+    Outage.status = status
+
+    class Prices(palm.RegisteredServer):
+        @palm.rpc
+        def take(self) -> int:
+            try:
+                return redis.Redis("cache", retry=None).exists("price")
+            except redis.RedisError as error:
+                raise Outage("try again") from error
+
+    class Free:
+        def take(self):
+            return 0
+
+    machine = redis_machine(Prices, Free, faults=["refuse"], may_raise={Outage} if is_listed else ())
+    assert (sweep_after(machine, [("take", {})], {"take": {}}).run() is None) == is_accepted
+
+
+def test_first_round_of_a_loop_is_delayed_although_its_reply_is_zero():
+    class Seats(palm.RegisteredServer):
+        @palm.rpc
+        def take(self) -> bool:
+            cache = redis.Redis("cache")
+            cache.hsetnx("show", "left", 1)
+            if int(cache.hget("show", "left")) <= 0:
+                return False
+            for field, change in ("left", -1), ("sold", 1):
+                cache.hincrby("show", field, change)
+            return True
+
+    class OneSeat:
+        is_free = True
+
+        def take(self):
+            was_free, self.is_free = self.is_free, False
+            return was_free
+
+    failure = sweep_after(redis_machine(Seats, OneSeat, faults=["delay"]), [("take", {})], {"take": {}}).run()
+    assert str(failure.error).startswith("take() gave True")

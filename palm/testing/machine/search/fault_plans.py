@@ -134,6 +134,8 @@ class FaultPlanner:
                 rank = KNOWN_WRITE if aim in known else LASTING_WRITE
                 if planned.fault in ("kill", "delay"):
                     where, preference = (contexts.get(step, aim), path.outcome), ()
+                elif planned.fault == "lose-reply":  # a repeated write may show only before a limit has been reached
+                    where = where, preference
             is_first_kill = planned.fault == "kill" and aim.place not in killed
             killed.update([aim.place] * is_first_kill)
             for number, run in enumerate(self._with_other_calls(planned, runs)):
