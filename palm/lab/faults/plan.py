@@ -24,7 +24,7 @@ have time to expire, but a scenario with a limit of a day must not run that long
 
 
 class Usual(NamedTuple):
-    """What a run with a fault needs to know about the run without one.
+    """The facts about the run without faults that a run with one needs.
 
     Attributes:
         results: The results of each message, by its job and sequence number. A generator may have any number.

@@ -118,7 +118,7 @@ class Callers:
             )
         except ApplicationError as answer:
             call.answer = answer
-            if isinstance(answer, PalmError) and self._reports_outage(call, answer):
+            if isinstance(answer, PalmError) and self._reports_outage(replace(call, error=answer), answer.status):
                 call.answer, call.error = None, answer
         except PalmError as error:
             call.error = error
@@ -126,12 +126,12 @@ class Callers:
         if call.error is None:
             call.returned = next(self._positions)
 
-    def _reports_outage(self, call: Call, answer: ApplicationError) -> bool:
+    def _reports_outage(self, call: Call, status: int) -> bool:
         """Whether an application error says "try again" because a request has failed, which no model can predict."""
         cause = self._injector.judge.causes.get(call.runs[-1]) if call.runs else None
         if cause is None or cause.kind not in ("refuse", "lose-reply"):
             return False
-        return answer.status in _TRY_AGAIN or self._definition.allows_error(replace(call, error=answer))
+        return status in _TRY_AGAIN or self._definition.allows_error(call)
 
     def _affinity_for(self, index: int) -> str | None:
         """Return a key that prefers the instance with this index, if that is up.

@@ -1,4 +1,4 @@
-"""What `PalmMachine` checks always, and what `palm_strict = False` leaves out."""
+"""The checks of every `PalmMachine`, and those that `palm_strict = False` leaves out."""
 
 from __future__ import annotations
 
