@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tests.released.manual import stricter_tests
+from tests.released.manual.runners import fixed_model
 
 
 class Program(NamedTuple):
@@ -254,6 +255,7 @@ BREAKS = {
     ),
     "new faults": Break(
         "Searches now refuse requests and lose their replies",
+        failing_tests=(fixed_model("Bank"), fixed_model("Queue")),
         programs=(Program(stricter_tests.DROPPED_ERROR, before="holds", now="BROKEN  refused at"),),
     ),
     "blind tests": Break(

@@ -26,6 +26,21 @@ _PAGE = _DOCS + "test_examples_return_the_values_in_their_comments"
 _GUIDE = _GUIDES + "test_commands_print_what_the_guide_shows"
 _LOGGING, _PROPERTIES = "tests/manual/test_logging_recipes.py::", "tests/manual/test_property_tests.py::"
 _WEB_SERVICE = "tests/manual/test_web_service.py"
+_MODELS = "examples/testing/models/test_models.py"
+_MODEL_NAMES = {
+    "append_log": "Log",
+    "lease": "Leases",
+    "order_service": "Orders",
+    "redis_queue": "Queue",
+    "seat_hold": "Seat",
+    "transfers": "Bank",
+    "unique_ids": "Ids",
+}
+
+
+def fixed_model(name: str) -> str:
+    return f"{_MODELS}::test_fixed_server[{name}UnderFaults]"
+
 
 CHECKS_OF_ALL_PAGES = [
     _DOCS + "test_quoted_subcommands_and_options_exist",
@@ -105,7 +120,17 @@ RUNNERS = {
     "examples/redis_streams": ["tests/connectors/test_examples.py"],
     "examples/spring_shop": [],  # its build names the release's version of the Java library
     "examples/tasks": ["examples/tasks"],
-    "examples/testing": ["examples/testing"],
+    "examples/testing": [],  # its tests take many minutes, so each file has its own
+    "examples/testing/django_bank": ["examples/testing"],
+    "examples/testing/tickets": ["examples/testing/tickets"],
+    "examples/testing/models/test_models.py": [_MODELS],
+    **{f"examples/testing/models/{file}.py": [fixed_model(name)] for file, name in _MODEL_NAMES.items()},
+    **{
+        f"examples/testing/{prefix}{name}.py": [f"examples/testing/test_{name}.py"]
+        for name in ("jars", "loyalty", "shop")
+        for prefix in ("", "test_")
+    },
+    "examples/testing/test_word_server.py": ["examples/testing/test_word_server.py"],
     "examples/web": ["examples/web", _WEB_SERVICE],
 }
 """The tests that run each page or folder. The other folders of `examples` have `DEFAULT_RUNNER`."""
@@ -138,11 +163,12 @@ def is_unchanged(source: str, checkout: Path) -> bool:
     if not new.exists():
         return False
     before, now = old.read_text(encoding="utf-8"), new.read_text(encoding="utf-8")
-    return before == now if source in PAGES_WITH_EXAMPLES_IN_TABLES else code_blocks(before) == code_blocks(now)
+    is_all_code = source in PAGES_WITH_EXAMPLES_IN_TABLES or old.suffix == ".py"
+    return before == now if is_all_code else code_blocks(before) == code_blocks(now)
 
 
-def runners_of_changed_examples(checkout: Path) -> list[str]:
-    runners = runners_in(checkout)
+def runners_of_changed_examples(checkout: Path, prefixes: tuple[str, ...] = MANUAL) -> list[str]:
+    runners = {source: tests for source, tests in runners_in(checkout).items() if source.startswith(prefixes)}
     return [test for source in runners if not is_unchanged(source, checkout) for test in runners[source]]
 
 

@@ -28,9 +28,11 @@ def checkout(tmp_path: Path, run_folder: Path) -> Path:
 @pytest.mark.parametrize(
     "marks", ["not long or representative", pytest.param("long and not representative", marks=pytest.mark.long)]
 )
-def test_examples_that_the_working_tree_has_changed_still_work(checkout: Path, marks: str) -> None:
+@pytest.mark.parametrize("part", [("README.md", "docs"), ("examples",)], ids=["pages", "folders"])
+def test_examples_that_the_working_tree_has_changed_still_work(checkout: Path, marks: str, part: tuple[str]) -> None:
     """The working tree's own tests run the unchanged ones."""
-    tests = [*runners.CHECKS_OF_ALL_PAGES, *runners.runners_of_changed_examples(checkout)]
+    changed = [test for test in runners.runners_of_changed_examples(checkout, part) if test not in INTENDED_FAILURES]
+    tests = [*runners.CHECKS_OF_ALL_PAGES, *changed]
     failed, output = runners.run(checkout, tests, "-m", marks)
     assert failed <= INTENDED_FAILURES, output
 
