@@ -44,7 +44,7 @@ def test_each_process_has_the_objects_that_the_factory_stores_inside_globals(sim
     assert [client.get(path).text for _ in range(4)] == ["1", "1", "2", "2"]
 
 
-@explore(budget_s=0.01, faults=["delay"])
+@explore(budget_s=0.01, faults=["delay"], allow_blind=["unseen-writes"])  # a shared connection gets no faults
 def test_processes_share_the_database_that_the_factory_creates_in_memory(sim):
     client = sim.serve_web(factory.create_app_with_database_in_memory(), instances=2).client()
     assert [client.get("/").text for _ in range(3)] == ["1", "2", "3"]
