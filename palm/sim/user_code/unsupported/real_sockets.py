@@ -5,6 +5,7 @@ from __future__ import annotations
 import _socket
 import posix  # the sandbox patches `os`
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -38,10 +39,11 @@ def is_listening(descriptor: int) -> bool:
 
 def count_sent_segments(descriptor: int) -> int | None:
     """Return how many TCP segments with data a socket has sent, or None if the system does not count them."""
-    with suppress(OSError, struct.error), _probed(descriptor) as probe:
-        info = probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_INFO, _TCP_COUNTERS.size)
-        segments, with_data = _TCP_COUNTERS.unpack(info)
-        return with_data if segments else None
+    if sys.platform == "linux":
+        with suppress(OSError, struct.error), _probed(descriptor) as probe:
+            info = probe.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_INFO, _TCP_COUNTERS.size)
+            segments, with_data = _TCP_COUNTERS.unpack(info)
+            return with_data if segments else None
     return None
 
 
