@@ -13,6 +13,7 @@ from typing import Any, Callable, Iterable, Sequence
 from palm.errors import JournalError
 from palm.journal import forks, named_pipes, sqlite_checkpoints, sqlite_returning
 from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, execute_each
+from palm.private_files import create_private_file
 
 LOCK_TIMEOUT_S = 10.0
 """How long a transaction waits for another writer. A writer normally holds the database lock for only milliseconds, but
@@ -70,6 +71,7 @@ class SqliteDatabase:
         return connection
 
     def _open(self) -> sqlite3.Connection:
+        create_private_file(self.path)
         raw = sqlite3.connect(self.path, timeout=_lock_timeout_s(), isolation_level=None, check_same_thread=False)
         raw.execute(f"PRAGMA page_size = {_PAGE_BYTES}")
         return raw

@@ -21,6 +21,7 @@ from palm.errors import BadRequest
 from palm.net.system.machine import boot_id, cores
 from palm.ports.host import CancelItems, Executor
 from palm.ports.transport import Arrival, Arrived, Peer, Sink, Transport
+from palm.private_files import FILE_MODE
 from palm.wire.recording import (
     VERSION,
     CallEvent,
@@ -59,7 +60,7 @@ class Tape:
         try:
             if os.path.isfile(path) and not _is_recording(path):
                 raise BadRequest(f"cannot record to {path}: the file exists and is not a recording")
-            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, FILE_MODE)
         except OSError as error:
             raise BadRequest(f"cannot record to {path}: {error.strerror} (choose a writable file)") from error
         self.frames = 0

@@ -34,6 +34,7 @@ from palm.net.system import forks
 from palm.net.threads.own_threads import mark_own_thread
 from palm.net.threads.shared_loop import shared_loop_of
 from palm.ports.storage import Changes, next_chunk
+from palm.private_files import FILE_MODE, FOLDER_MODE, private_opener
 
 MAP_BYTES = 4 << 30
 """The size of LMDB's memory map, which uses address space but not disk space. The map is twice the maximum size of a
@@ -105,11 +106,11 @@ class LmdbStorage:
         new process then prefers this replica's directory to the others.
         """
         with suppress(OSError):  # a full disk is reported by the next write
-            (self.path / PRIMARY).touch()
+            (self.path / PRIMARY).touch(FILE_MODE)
 
     def _open(self) -> lmdb.Environment:
         _reserve(self.path / "lock.mdb")
-        return lmdb.open(str(self.path), map_size=self._map_bytes, max_dbs=0, readahead=False)
+        return lmdb.open(str(self.path), map_size=self._map_bytes, max_dbs=0, readahead=False, mode=FOLDER_MODE)
 
     async def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         last = b""
@@ -192,7 +193,7 @@ class LmdbStorage:
 
     def _write_via_copy(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
         """Write a large batch atomically, with bounded memory, by replacing the data file."""
-        self._staging.mkdir(exist_ok=True)
+        self._staging.mkdir(FOLDER_MODE, exist_ok=True)
         try:
             shutil.copy(self.path / DATA, self._staging)
             # No locking or syncing is needed: the copy is private, and is not used until it is complete.
@@ -268,7 +269,7 @@ def _reserve(lock: Path) -> None:
     """Allocate disk space for LMDB's whole lock file before the file is memory-mapped. If the file were sparse and the
     disk full, writing to an unallocated page would kill the process with SIGBUS.
     """
-    with open(lock, "ab") as file:
+    with open(lock, "ab", opener=private_opener) as file:
         file.write(bytes(max(0, LOCK_BYTES - file.tell())))
 
 
@@ -284,7 +285,7 @@ def _lock_directory(base: Path, server: str) -> tuple[Path, int]:
     for path in sorted(
         (base / server / str(number) for number in range(MAX_PROCESSES)), key=_last_primary_ns, reverse=True
     ):
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(FOLDER_MODE, parents=True, exist_ok=True)
         lock_fd = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         forks.register_fd(lock_fd)
         try:

@@ -25,6 +25,7 @@ from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence
 from palm.core.message import StageInput
 from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest
+from palm.private_files import create_private_file
 from palm.wire.metadata import decode_metadata
 
 FILE = "dead-letters.sqlite3"
@@ -294,11 +295,8 @@ class DeadLetterStore:
         return not self.path.exists() or self.path.stat().st_size == 0
 
     def _open(self) -> sqlite3.Connection:
-        is_new = not self.path.exists()
-        connection = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
-        if is_new:
-            os.chmod(self.path, 0o600)  # payloads may be confidential
-        return connection
+        create_private_file(self.path, 0o600)
+        return sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
 
     @contextmanager
     def _connection(self) -> Iterator[sqlite3.Connection]:
