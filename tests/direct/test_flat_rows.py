@@ -155,14 +155,14 @@ class Pricing(palm.RegisteredServer):
 def bypassed(monkeypatch):
     """The size of each block that has skipped the scheduler. Rows take a real worker's path, and are not traced."""
     sizes = []
-    run = flat_rows.FlatRunner._run
+    run = flat_rows.FlatLoop.start
 
-    def observed(self, runner, rows, *others):
-        sizes.append(len(rows.lines))
-        return run(self, runner, rows, *others)
+    def observed(self, records, *others):
+        sizes.append(len(records))
+        return run(self, records, *others)
 
     take_fast_path(monkeypatch)
-    monkeypatch.setattr(flat_rows.FlatRunner, "_run", observed)
+    monkeypatch.setattr(flat_rows.FlatLoop, "start", observed)
     return sizes
 
 

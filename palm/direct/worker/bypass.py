@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from math import inf
 from typing import Any, Callable, NamedTuple, TypeVar
 
 from palm.core.effect import Invoke
@@ -37,6 +38,7 @@ class Bypass:
 
     Attributes:
         is_slice_over: Tells the work on the functions' thread to return.
+        slice_ends_at: Completes `SliceLimit`. A timer ends the slices of a split.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class Bypass:
         self.instance = instance
         self.turn = turn
         self.is_slice_over = False
+        self.slice_ends_at = inf
         self._is_closed = False
         self._host = instance.host
         self._function = function
@@ -56,7 +59,7 @@ class Bypass:
     def invocation_for(self, rows: Rows) -> Invocation:
         """Return the record of a block's messages, which `self.message` needs."""
         invoke = self._messages.create(rows, 0, rows.records)
-        return _BlockInvocation(invoke, self.instance.invoker.outcomes, self)
+        return BypassInvocation(invoke, self.instance.invoker.outcomes, self.is_cancelled)
 
     def run_in_slices(
         self, rows: Rows, count: int, run_slice: Callable[[list[Any]], None], *, may_give_up: bool = False
@@ -129,16 +132,8 @@ class Bypass:
         self.is_slice_over = True
 
     def _count(self) -> None:
-        stats = self.instance.invoker.stats_of[self._function]
-        now = self._host.now()
         while self._uncounted:
-            rows, failures, took_ns = self._uncounted.popleft()
-            self.instance.count_rows(rows, len(failures) - count_answers(failures))
-            stats.in_flight += rows
-            stats.run_time_ns += took_ns
-            stats.max_latency_ns = max(stats.max_latency_ns, took_ns)  # the mean would hide one slow row
-            stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // rows, now)
-            stats.record_ends([b""] * (rows - len(failures)), None, took_ns // rows, now)
+            count_rows(self.instance, self._function, *self._uncounted.popleft())
 
 
 class _Call:
@@ -160,14 +155,25 @@ class _Call:
             self.error = error
 
 
-class _BlockInvocation(Invocation):
+class BypassInvocation(Invocation):
     """Messages that no queue knows."""
 
-    __slots__ = ("_bypass",)
+    __slots__ = ("_is_cancelled",)
 
-    def __init__(self, effect: Invoke, outcomes: Outcomes, bypass: Bypass) -> None:
+    def __init__(self, effect: Invoke, outcomes: Outcomes, is_cancelled: Callable[[], bool]) -> None:
         super().__init__(effect, outcomes)
-        self._bypass = bypass
+        self._is_cancelled = is_cancelled
 
     def is_cancelled(self, index: int) -> bool:
-        return self._bypass.is_cancelled()
+        return self._is_cancelled()
+
+
+def count_rows(instance: ServerInstance, function: str, rows: int, failures: list[Failure], took_ns: int) -> None:
+    """Add rows that have bypassed the scheduler to the statistics. Call this on the event loop."""
+    stats, now = instance.invoker.stats_of[function], instance.host.now()
+    instance.count_rows(rows, len(failures) - count_answers(failures))
+    stats.in_flight += rows
+    stats.run_time_ns += took_ns
+    stats.max_latency_ns = max(stats.max_latency_ns, took_ns)  # the mean would hide one slow row
+    stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // rows, now)
+    stats.record_ends([b""] * (rows - len(failures)), None, took_ns // rows, now)

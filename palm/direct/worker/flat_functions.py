@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass, replace
 from functools import cached_property
 from types import GenericAlias, NoneType
 from typing import Any, Callable, Iterator, Sequence
@@ -32,13 +32,16 @@ def payloads(columns):
 """
 
 
-def flat_function(function: Function, name: str, *, with_models: bool = False) -> FlatFunction | None:
+def flat_function(
+    function: Function, name: str, *, with_models: bool = False, with_retries: bool = False
+) -> FlatFunction | None:
     """Return None unless the function has a flat payload, and nothing but its codec is wrapped around it.
 
     `with_models` also allows a pydantic model as the payload, and a flat one as the result. It suits only Parquet
-    folders, because other sinks take the JSON that pydantic writes.
+    folders, because other sinks take the JSON that pydantic writes. A caller that passes `with_retries` must
+    handle the outcome `Raised`.
     """
-    options = options_of(function)
+    options = replace(options_of(function), retries=0) if with_retries else options_of(function)
     takes_payload: Any = getattr(function, "__wrapped__", None)
     method = getattr(takes_payload, "__wrapped__", None) if options.rpc else takes_payload
     if not inspect.ismethod(method) or not options.is_plain or options.codec:
@@ -103,9 +106,8 @@ class FlatFunction:
         self.is_traced = True
         self.takes_columns = not self.needs_decoding
 
-    def are_plain(self, rows: Rows) -> bool:
+    def are_plain(self, records: Sequence[object]) -> bool:
         """Whether the rows are held by column, and each field of the dataclass has cells of exactly its class."""
-        records = rows.records
         if self.needs_decoding or not isinstance(records, ColumnRows):
             return False
         fields = self.payload_fields.items()
@@ -124,21 +126,20 @@ class FlatFunction:
 
     def payloads_of(self, rows: Rows) -> Iterator[Any] | None:
         """Return the dataclass of each row, or None if each row needs to be decoded."""
-        if self.is_traced and not self.are_plain(rows):
+        if self.is_traced and not self.are_plain(rows.records):
             return None
-        columns = self.columns_of(rows)
+        columns = self.columns_of(rows.records)
         return None if columns is None else self._payloads(columns)
 
-    def columns_of(self, rows: Rows) -> list[Sequence[Any]] | None:
+    def columns_of(self, records: Sequence[object]) -> list[Sequence[Any]] | None:
         """Return the values for each field of the payload, or None if each row needs to be decoded."""
-        records = rows.records
         if not isinstance(records, ColumnRows) or not self.payload_fields:
             return None
         if self._is_rpc and not self.payload_fields.keys() >= set(records.names):
             return None
         try:
             # Plain rows have had the order of the fields in every release.
-            if not (self._is_rpc or self._has_field_order(records) or self.are_plain(rows)):
+            if not (self._is_rpc or self._has_field_order(records) or self.are_plain(records)):
                 return None
             return [self._column_of(records, name) for name in self.payload_fields]
         except (ValueError, KeyError, RecursionError):  # a value is invalid, or is missing and has no plain default

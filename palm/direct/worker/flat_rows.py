@@ -51,7 +51,7 @@ from __future__ import annotations
 from contextlib import closing
 from functools import cached_property, lru_cache, partial
 from types import GeneratorType
-from typing import Any, Callable, Generator, Iterator, Sequence
+from typing import Any, Callable, Generator, Iterator, Protocol, Sequence
 
 import msgspec
 
@@ -64,10 +64,12 @@ from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.codecs import is_iterator_hint
 from palm.payloads.flat_types import Fields, compile_checks
 from palm.payloads.pydantic.flat_models import fields_encoder
+from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import with_codec
 from palm.runtime.user_code.envelope import Work
+from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.routing import MAX_RESULTS_BYTES
 from palm.runtime.user_code.runner import Runner
 
@@ -118,56 +120,93 @@ _KEPT = bytes(bytearray(b"kept"))
 """Stands for results whose fields have been kept. No function can return this very object."""
 
 
+class SliceLimit(Protocol):
+    """Tells a `FlatLoop` when to return.
+
+    Attributes:
+        is_slice_over: Whether to return after the current row. Any thread may set it.
+        slice_ends_at: The time (ns) after which to do the same. It is read once for each slice.
+    """
+
+    is_slice_over: bool
+    slice_ends_at: float
+
+    def is_cancelled(self) -> bool:
+        """Whether a running row is no longer needed."""
+        ...
+
+
 class FlatRunner:
     """Runs the rows of one split for a flat function, in place of the scheduler."""
 
     def __init__(self, bypass: Bypass, name: str, flat: FlatFunction) -> None:
         self._bypass = bypass
-        self._name = name
         self._flat = flat
-        self._outcomes = bypass.instance.invoker.outcomes
-        self._encode = _encoder_for(flat.result_hint, name)
-        self._kept: list[Sequence[Any]] = [()]
-        """Holds the fields of the last call's flat results."""
-        self._columns: list[Any] = []
-        """The columns of the block that is running."""
+        self._loop = FlatLoop(bypass.instance, name, flat, bypass)
 
     def run_block(self, rows: Rows) -> list[Outcome] | None:
         """Implements `Shortcut`."""
+        bypass = self._bypass
         # For plain rows, the scheduler would take several times as long as the rest of the job.
-        if self._prefers_scheduler() and not self._flat.are_plain(rows):
+        if self._prefers_scheduler() and not self._flat.are_plain(rows.records):
             return None
-        indexes = list(range(len(rows.lines)))
-        columns = self._flat.columns_of(rows)
-        if columns is not None:
-            self._columns[:] = columns
-            # The call gets a row's index. A list of all rows' objects would keep the garbage collector busy.
-            return self._run(self._column_runner, rows, indexes, indexes)
-        records: list[Any] = list(rows.records)
-        if Unreadable not in set(map(type, records)):
-            return self._run(self._record_runner, rows, indexes, records)
-        readable = [index for index in indexes if type(records[index]) is not Unreadable]
-        outcomes = iter(self._run(self._record_runner, rows, readable, records))
-        return [record if type(record) is Unreadable else next(outcomes) for record in records]
+        indexes, run_slice = self._loop.start(rows.records, bypass.invocation_for(rows), rows.result_cells)
+        outcomes = bypass.run_in_slices(rows, len(indexes), run_slice, may_give_up=True)
+        if bypass.turn.is_out_of_patience:  # a row that was given up may still add its cells
+            results = sum(len(outcome) for outcome in outcomes if type(outcome) is tuple)
+            rows.result_cells = rows.result_cells[: results * len(self._flat.result_fields)]
+        if len(indexes) == len(rows.records):
+            return outcomes
+        remaining = iter(outcomes)
+        return [record if type(record) is Unreadable else next(remaining) for record in rows.records]
 
     def _prefers_scheduler(self) -> bool:
         has_priority = self._bypass.turn.message.effect.batch.header.effective_priority != 0
         return self._flat.is_traced or has_priority or self._bypass.instance.scheduler.is_main_thread_contended()
 
-    def _run(self, runner: Runner, rows: Rows, indexes: list[int], payloads: list[Any]) -> list[Outcome]:
-        invocation = self._bypass.invocation_for(rows)
+
+class FlatLoop:
+    """The loop of calls of a flat function, for the splits of direct jobs and the blocks of ordinary ones."""
+
+    def __init__(self, instance: ServerInstance, name: str, flat: FlatFunction, limit: SliceLimit) -> None:
+        self._instance = instance
+        self._name = name
+        self._flat = flat
+        self._limit = limit
+        self._outcomes = instance.invoker.outcomes
+        self._encode = _encoder_for(flat.result_hint, name)
+        self._kept: list[Sequence[Any]] = [()]
+        """Holds the fields of the last call's flat results."""
+        self._columns: list[Any] = []
+        """The columns of the rows that are running."""
+
+    def start(
+        self, records: Sequence[bytes | Unreadable], invocation: Invocation, cells: list[Any]
+    ) -> tuple[Sequence[int], Callable[[list[Any]], None]]:
+        """Return the indexes of the readable records, and a function that runs the next slice of them.
+
+        That function appends the outcome of each row to its argument, after it has added the fields of the row's flat
+        results to `cells`. Slices of different records may alternate, always on the thread of the plain functions.
+        """
+        indexes: Sequence[int] = range(len(records))
+        columns = self._flat.columns_of(records) if self._flat.takes_columns else None
+        if columns is not None:
+            # The call gets a row's index. A list of all rows' objects would keep the garbage collector busy.
+            runner, payloads = self._column_runner, list[Any](indexes)
+        else:
+            runner, payloads = self._record_runner, list(records)
+            if Unreadable in set(map(type, payloads)):
+                indexes = [index for index in indexes if type(payloads[index]) is not Unreadable]
         work = Work(invocation.effect.batch, None, self._outcomes.now, invocation=invocation)
         start_calls = partial(runner.run_each, invocation, work, iter(indexes), payloads)
-        run_slice = partial(self._run_slice, start_calls, rows.result_cells)
-        outcomes = self._bypass.run_in_slices(rows, len(indexes), run_slice, may_give_up=True)
-        if self._bypass.turn.is_out_of_patience:  # a row that was given up may still add its cells
-            results = sum(len(outcome) for outcome in outcomes if type(outcome) is tuple)
-            rows.result_cells = rows.result_cells[: results * len(self._flat.result_fields)]
-        return outcomes
+        return indexes, partial(self._run_slice, start_calls, columns or [], cells)
 
-    def _run_slice(self, start_calls: Callable[[], Iterator[Any]], cells: list[Any], outcomes: list[Any]) -> None:
-        bypass = self._bypass
-        kept = self._kept
+    def _run_slice(
+        self, start_calls: Callable[[], Iterator[Any]], columns: list[Any], cells: list[Any], outcomes: list[Any]
+    ) -> None:
+        self._columns[:] = columns
+        limit, kept = self._limit, self._kept
+        now, ends_at = self._instance.host.now, limit.slice_ends_at
         width = len(self._flat.result_fields) or 1
         for outcome in start_calls():
             if outcome is _KEPT:
@@ -175,7 +214,7 @@ class FlatRunner:
                 cells += new_cells
                 outcome = FLAT if len(new_cells) == width else FLAT * (len(new_cells) // width)
             outcomes.append(outcome)
-            if bypass.is_slice_over:
+            if limit.is_slice_over or now() > ends_at:
                 return
 
     @cached_property
@@ -191,7 +230,7 @@ class FlatRunner:
 
     def _runner_for(self, call: str) -> Runner:
         flat = self._flat
-        instance = self._bypass.instance
+        instance = self._instance
         max_bytes = self._outcomes.config.max_payload_bytes
         if is_iterator_hint(flat.result_hint):
             max_bytes = min(max_bytes, MAX_YIELDED_BYTES)
@@ -206,7 +245,7 @@ class FlatRunner:
             "encode": self._encode,
             "encode_rest": partial(_encode_rest, flat, self._encode),
             "field_names": list(flat.result_fields),
-            "is_cancelled": self._bypass.is_cancelled,
+            "is_cancelled": self._limit.is_cancelled,
             "kept": self._kept,
             "max_cells": max_results * len(flat.result_fields),
         }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import count
 from typing import Callable, Hashable
 
@@ -81,12 +81,13 @@ class Worker:
         """Whether this is a real process that records the start of each message."""
         return self._tracing is None and self.instance.invoker.context.begins is not None
 
-    def flat_function(self, name: str, *, with_models: bool = False) -> FlatFunction | None:
+    def flat_function(self, name: str, *, with_models: bool = False, with_retries: bool = False) -> FlatFunction | None:
         """Return the function or hook of this name, if its payload is flat."""
+        find = partial(flat_function, name=name, with_models=with_models, with_retries=with_retries)
         if self._tracing is None:
-            return flat_function(self.instance.invoker.outcomes.function(name), name, with_models=with_models)
+            return find(self.instance.invoker.outcomes.function(name))
         originals, wrap = self._tracing
-        flat = flat_function(originals[name], name, with_models=with_models)
+        flat = find(originals[name])
         if flat is not None:
             flat.wrap_method(wrap)  # so that the simulator sees these calls too, and can inject faults
         return flat

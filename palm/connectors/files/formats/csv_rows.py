@@ -11,7 +11,7 @@ import io
 import re
 from collections import Counter, deque
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, compress, islice, repeat
 from operator import contains
@@ -32,6 +32,12 @@ from palm.connectors.files.formats.csv_dialect import (
     without_trailing_blanks,
 )
 from palm.connectors.files.formats.csv_numbers import PANDAS_NULLS, SAMPLE_ROWS, infer_type
+from palm.connectors.files.formats.csv_screening import (
+    MAX_UNPARSED_CHARS,
+    has_record_per_line,
+    may_have_ambiguous_date,
+    may_have_ambiguous_number,
+)
 from palm.connectors.files.formats.csv_title import count_title_lines
 from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls
 from palm.connectors.files.formats.formulas import may_have_escapes, unescaped
@@ -182,6 +188,47 @@ class CsvRows:
         """Read about `size` characters. The records are `ColumnRows` if all are plain, and shorter than `max_chars`."""
         return self._without_headers(partial(self._read_columns, size, max_chars))
 
+    def read_unparsed(self, size: int) -> str:
+        """Read about `size` characters without parsing them, if each line is certainly one record, and needs nothing
+        but `settings` to be parsed. Otherwise return nothing, and leave the lines to `read`.
+        """
+        if self._pending_lines or self.text.has_unread or self._is_padded or self._conventions is None:
+            return ""
+        if not (text := self.text.read_text(size)):
+            return ""
+        self._settle_quoting(text)
+        header = self.delimiter.join(self._header_cells)
+        is_plain = len(text) < MAX_UNPARSED_CHARS and has_record_per_line(
+            text, self.delimiter, header, quoting=bool(self.decisions.quoting)
+        )
+        if not is_plain or self._may_need_survey(text, self._conventions):
+            self.text.unread(text)
+            return ""
+        self.text.line_number += text.count("\n")
+        return text
+
+    def _may_need_survey(self, text: str, conventions: Conventions) -> bool:
+        spellings = self.decisions.spellings
+        if spellings is not None and (self.delimiter != ";" or spellings.separators or conventions.has_all_separators):
+            return False
+        kinds = {kind_of(field.type) for field in self._fields}
+        if (
+            kinds & NUMBER_KINDS.keys()
+            and not self._options.decimal
+            and may_have_ambiguous_number(text, self.delimiter)
+        ):
+            return True
+        return spellings is None and bool(kinds & {"date32", "timestamp"}) and may_have_ambiguous_date(text)
+
+    def settings(self) -> ReadOptions:
+        """Return the options that read this file's rows without its beginning."""
+        return replace(self._options, delimiter=self.delimiter, columns=self._columns, skip_lines=0, encoding=None)
+
+    def parse_unparsed(self, text: str, first_line: int, max_chars: int) -> Block:
+        """Like `read_columns`, for the result of another reader's `read_unparsed`."""
+        self.text.line_number = first_line - 1
+        return self._columns_of(text, max_chars)
+
     def _without_headers(self, read: Callable[[], Block]) -> Block:
         """Return the next block that has a row, without the lines that repeat the header."""
         while True:
@@ -202,7 +249,9 @@ class CsvRows:
         return self._block_of([] if self._pending_lines else self.text.read_lines(count, size_bytes), count)
 
     def _read_columns(self, size: int, max_chars: int) -> Block:
-        text = "" if self._pending_lines else self.text.read_text(size)
+        return self._columns_of("" if self._pending_lines else self.text.read_text(size), max_chars)
+
+    def _columns_of(self, text: str, max_chars: int) -> Block:
         with suppress(ValueError):
             if text and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
                 text.encode()  # fails for bytes that could not be decoded

@@ -6,9 +6,10 @@ import codecs
 import io
 import logging
 import re
+from collections import deque
 from functools import partial
 from itertools import islice
-from typing import Any, BinaryIO, Iterator
+from typing import Any, BinaryIO, Callable, Iterator
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.encodings import encoding_of
@@ -81,6 +82,7 @@ class TextFile:
             self.warn(f"is not text, but is split into lines: {_READ_WHOLE}")
         self.is_sample_complete = len(head) < SAMPLE_BYTES
         self.line_number = 0
+        self._unread: deque[str] = deque()
         newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
         self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)
 
@@ -94,7 +96,10 @@ class TextFile:
         A line over the payload size limit is truncated to that limit plus one character. A line may begin with a byte
         order mark, because concatenated files have one each.
         """
-        lines, readline = [], partial(self._text.readline, MAX_PAYLOAD_BYTES + 1)
+        lines = []
+        readline: Callable[[], str] = partial(self._text.readline, MAX_PAYLOAD_BYTES + 1)
+        if self._unread:
+            readline, count = self._unread.popleft, min(count, len(self._unread))
         for line in islice(iter(readline, ""), count):
             lines.append(line)
             if (size := size - len(line)) <= 0 or len(line) > MAX_PAYLOAD_BYTES:
@@ -113,6 +118,16 @@ class TextFile:
         self.line_number = number
         return text
 
+    def unread(self, text: str) -> None:
+        """Put back the result of `read_text`, for `read_lines`. The file must have been opened with `any_newline`."""
+        self._unread += io.StringIO(text, newline="").readlines()
+        if len(self._unread[-1]) > MAX_PAYLOAD_BYTES:  # its end has been skipped already
+            self._unread[-1] = self._unread[-1][:MAX_PAYLOAD_BYTES] + "\n"
+
+    @property
+    def has_unread(self) -> bool:
+        return bool(self._unread)
+
     def last_line_numbers(self, count: int) -> range:
         return range(self.line_number - count + 1, self.line_number + 1)
 
@@ -121,9 +136,9 @@ class TextFile:
 
     def tell(self) -> Any:
         """Return the current position as a JSON value that can be passed to `seek`. Returns None if the file is not
-        seekable.
+        seekable, or lines have been put back.
         """
-        return mark_at(self.line_number, self._text.tell()) if self._text.seekable() else None
+        return mark_at(self.line_number, self._text.tell()) if self._text.seekable() and not self._unread else None
 
     def seek(self, offset: Any) -> None:
         self.line_number = offset[0]

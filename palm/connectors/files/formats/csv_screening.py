@@ -1,0 +1,61 @@
+"""Tells without parsing whether CSV text can be stored as it is, and be parsed later without its file.
+
+Every check errs on the safe side, where the text is only parsed at once. They must cost far less than parsing.
+"""
+
+from __future__ import annotations
+
+import re
+
+from palm.connectors.files.formats.text import BLANK
+
+MAX_UNPARSED_CHARS = 1 << 20
+"""Longer text has a very long line, which may have been truncated."""
+
+_SHAPES = bytes.maketrans(b"123456789/.", b"000000000--")
+_ASCII = bytes(range(128))
+_YEAR_LAST_SHAPE = re.compile(rb"-(?<=0-) ?00?- ?0000")
+_LATE_UNIX_TIME = re.compile(r"(?<!\d)(?:19|[2-9]\d)\d{8}(?!\d)")
+
+
+def has_record_per_line(text: str, delimiter: str, header: str, *, quoting: bool) -> bool:
+    """Whether the text is valid Unicode, and has no line that is skipped or that continues another."""
+    if not text.endswith("\n") or "\ufeff" in text or "\r" in text and text.count("\r") != text.count("\r\n"):
+        return False
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    separator, lines = re.escape(delimiter), "\n" + text
+    if '"' in text:
+        if quoting and not re.fullmatch(rf'(?:[^"]*+(?<![^{separator}\n"])"[^"\n]*+")*+[^"]*+', text):
+            return False
+        lines = lines.replace('"', "")
+    skipped = rf"[{BLANK}{separator}]*?\n"
+    if header:
+        skipped += "|" + re.escape(header.replace('"', ""))
+    return re.search(rf"\n(?:{skipped})", lines) is None
+
+
+def may_have_ambiguous_number(text: str, delimiter: str) -> bool:
+    """Whether a cell may be a number such as 1.250."""
+    for mark in ".,":
+        if mark == delimiter and '"' not in text:
+            continue
+        end = '"' if mark == delimiter else rf'["\n{re.escape(delimiter)}]'
+        mark = re.escape(mark)
+        # Neither a fraction of a second nor 0.125 is ambiguous.
+        if re.search(rf"{mark}\d\d\d(?=\s*{end})(?<!:\d\d{mark}\d\d\d)(?<!\D0{mark}\d\d\d)", text):
+            return True
+    return False
+
+
+def may_have_ambiguous_date(text: str) -> bool:
+    """Whether a cell may be a date such as 03/04/2026, or ten digits that are a date or a Unix time."""
+    encoded = text.encode()
+    if not text.isascii() and re.search(r"\d", encoded.translate(None, _ASCII).decode()):  # digits of another script
+        return True
+    shapes = encoded.translate(_SHAPES)
+    if (b"-0000" in shapes or b"- 0000" in shapes) and _YEAR_LAST_SHAPE.search(shapes):
+        return True
+    return b"0" * 10 in shapes and _LATE_UNIX_TIME.search(text) is not None
