@@ -14,6 +14,7 @@ from palm.lab.faults.plan import plan_search
 from palm.lab.faults.runs import Trials
 from palm.lab.sweep import SweepTask
 from palm.scenario.run.simulation import run
+from palm.scenario.run.tracing import Tracing
 from palm.scenario.scenario import load, parse
 from tests.support.tools import require
 from tests.testing.ticket_bugs import BUGS_BY_FAULT, plant
@@ -426,6 +427,17 @@ def test_row_of_a_direct_job_that_cannot_be_sent_again_is_excused(tmp_path, expl
     file = write(tmp_path, "self.cache.set('k', 1)", "return number", work=PROGRAM, **parts)
     code, output = explore(file, "refuse")
     assert code == 0 and "the fault excused" in output
+
+
+def test_run_with_a_fault_records_only_the_rows_of_a_direct_job_that_do_io_or_raise(tmp_path):
+    body = ("if number['n'] == 3: self.cache.set('k', 1)", "assert number['n'] != 5", "return number")
+    job = DIRECT_JOB.replace("""'{"n": 1}'""", """''.join('{"n": %d}\\n' % n for n in range(50))""")
+    scenario = load(write(tmp_path, *body, work=PROGRAM, hint="dict", returns="dict", more=job))
+    whole, brief = Tracing(is_whole=True), Tracing()
+    assert run(scenario, 1, tracing=whole).trace_hash == run(scenario, 1, tracing=brief).trace_hash
+    calls = [(call.payload, call.outcome, len(call.steps)) for call in whole.timeline.executions]
+    assert len(calls) == 50
+    assert [(call.payload, call.outcome, len(call.steps)) for call in brief.timeline.executions] == [calls[3], calls[5]]
 
 
 @pytest.mark.parametrize(

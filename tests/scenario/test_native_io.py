@@ -4,6 +4,7 @@ import socket
 
 import pytest
 
+from palm.lab.faults.plan import plan_search
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
@@ -82,3 +83,10 @@ def test_files_written_from_c_are_listed_and_leave_the_verdict(body, causes, sce
     scenario = scenario_with(body)
     for result in run(scenario, 1), run(scenario, 2):
         assert result.verdict is Verdict.HOLDS and {spot.cause for spot in result.blind_spots} == causes
+
+
+@pytest.mark.parametrize("files", [1, 300])
+def test_search_sees_files_written_from_c_although_they_become_too_many_to_compare(files, scenario_with):
+    write = "f = libc.creat(f\"{{os.environ['OUT']}}{{n}}\".encode(), 0o600); libc.write(f, b'x', 1); libc.close(f)"
+    scenario = scenario_with(f"import time\n        for n in range({files}): {write}; time.sleep(0.001)")
+    assert {spot.cause for spot in plan_search(scenario, 1).blind_spots} == {"unseen-writes"}

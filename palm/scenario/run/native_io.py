@@ -15,7 +15,7 @@ from palm.scenario.scenario import Scenario
 from palm.search.blind_spots import REAL_SERVICE, UNSEEN_WRITES, BlindSpot, blind_spots_of, why_inconclusive
 from palm.sim.repeats import Repeats
 from palm.sim.user_code.environment import Environment, current_environment
-from palm.sim.user_code.unsupported.real_io import RealIO
+from palm.sim.user_code.unsupported.real_io import RealIO, is_ignored
 
 CHECKED_SWITCHES = 500
 """How many entries into and exits from user code are checked after a function first runs. Each costs system calls."""
@@ -25,7 +25,7 @@ _harmless: dict[Hashable, set[Hashable]] = {}
 
 
 class NativeIO(RealIO):
-    """The `RealIO` of one run. A search calls `follow_calls`, after which the whole run is checked."""
+    """The `RealIO` of one run. A search calls `check_whole_run` in its run without faults."""
 
     def __init__(self, scenario: Scenario, folder: Path | None) -> None:
         super().__init__()
@@ -34,7 +34,9 @@ class NativeIO(RealIO):
         version = scenario.file, *scenario.world.env.items(), *files, *(_changed_at(file) for file in files)
         self._harmless = _harmless.setdefault(version, set())
         self._functions: set[Hashable] = set()
-        self._switches_left: float = 0
+        self._switches_left = 0
+        self._is_whole = self._has_server_run_last = False
+        self._written_by_servers: list[str] = []
 
     def on_function(self, function: Hashable) -> None:
         """Note that a function is about to run. None stands for the servers' constructors and hooks."""
@@ -44,16 +46,30 @@ class NativeIO(RealIO):
             if not self._is_in_server:  # the entry into the server's code may have been skipped
                 self.on_switch(current_environment())
             if function not in self._harmless:
-                super().follow_calls(compares_files=False)
+                self.follow_calls(compares_files=False)
 
-    def follow_calls(self, *, compares_files: bool = True) -> None:
-        self._switches_left = float("inf")
-        super().follow_calls(compares_files=compares_files)
+    def follow_calls_once(self, code: object) -> None:
+        """Do nothing, because `on_function` sees every function."""
+
+    def check_whole_run(self) -> None:
+        self._is_whole = True
+        self.versions.find_changed()
+        self.follow_calls(compares_files=False)
 
     def on_switch(self, environment: Environment | None) -> None:
-        if self._switches_left > 0 or self._is_in_server:
+        process: Any = environment and environment.process
+        if self._is_whole and process is not None:
+            self._compare_files(is_server_next=process.state.is_server)
+        if self._switches_left > 0 or self._is_whole or self._is_in_server:
             self._switches_left -= 1
             super().on_switch(environment)
+
+    def _compare_files(self, *, is_server_next: bool) -> None:
+        """This is slow, so after a function's first runs it only tells the writes of servers from those of programs."""
+        if self._switches_left > 0 or is_server_next != self._has_server_run_last:
+            changed = self.versions.find_changed()
+            self._written_by_servers += changed if self._has_server_run_last else ()
+        self._has_server_run_last = is_server_next
 
     def finish(self) -> tuple[BlindSpot, ...]:
         """Return what the run has found. Call this before the checks, which may write files too."""
@@ -61,7 +77,8 @@ class NativeIO(RealIO):
         spots = blind_spots_of(self.found.values())
         if all(spot.cause != REAL_SERVICE for spot in spots):
             self._harmless |= self._functions
-        changed = [path for path in self.versions.find_changed() if path not in self.found]
+        written = dict.fromkeys([*self._written_by_servers, *self.versions.find_changed()])
+        changed = [path for path in written if path not in self.found and not is_ignored(path)]
         return (*spots, *(BlindSpot(UNSEEN_WRITES, f"a library wrote to {path} from C") for path in changed))
 
 

@@ -15,6 +15,7 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.scenario.actions.services import Intercept
 from palm.scenario.fault_names import as_fault
 from palm.scenario.model import Scenario
+from palm.scenario.run.native_io import NativeIO
 from palm.scenario.run.resending import MessageKey, Resending
 from palm.search.faults import FAULTS
 from palm.search.judge import RECOVERY_NS, Fault, Judge
@@ -30,7 +31,6 @@ from palm.sim.user_code.effects import REQUEST_KINDS, Effect, Phase, Refuse, cur
 from palm.sim.user_code.filesystem.reads import FileReads
 from palm.sim.user_code.origin import Message, current_batch
 from palm.sim.user_code.patching.patches import patched
-from palm.sim.user_code.unsupported.real_io import RealIO
 
 _EVENTS = {EntryKind.CRASHED: "was killed", EntryKind.STARTED: "was started"}
 
@@ -76,13 +76,14 @@ class Tracing:
         self._latest: Step | None = None
 
     @contextmanager
-    def watch(self, cluster: Cluster, scenario: Scenario) -> Iterator[None]:
+    def watch(self, cluster: Cluster, scenario: Scenario, native_io: NativeIO) -> Iterator[None]:
         """Watch a cluster that has no servers yet."""
         self._cluster, inner_wrap = cluster, cluster.wrap
         actions = [step.action for step in scenario.script if isinstance(step.action, Intercept)]
         is_faulted = any(action.recover for action in actions)
         self.timeline = record_timeline(cluster)
         self.timeline.has_moments = self._is_whole and is_faulted  # only the account of a fault needs them
+        self.timeline.has_quiet_rows = self._is_whole or bool(self._failing or self._refused)
         self.timeline.max_steps = sys.maxsize  # a scenario's load may be large, and end with a write
         self.timeline.injector, self.timeline.on_message = self._on_step, self._on_message
         outer_wrap = cluster.wrap
@@ -94,8 +95,8 @@ class Tracing:
 
         cluster.wrap = wrap
         cluster.world.observers.append(self._hide)
-        if self._is_whole and not is_faulted and RealIO.active is not None:
-            RealIO.active.follow_calls()
+        if self._is_whole and not is_faulted:
+            native_io.check_whole_run()
         self.judge = Judge(self.timeline, self._usual_ns)
         self.resending = Resending(cluster, self.judge, [program.id for program in scenario.programs])
         self.file_reads.expect_changes(os.path.basename(action.effect.partition(" ")[2]) for action in actions)

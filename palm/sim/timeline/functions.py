@@ -6,17 +6,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator
 from contextlib import aclosing, suppress
 from functools import partial, wraps
 from itertools import count
 from traceback import walk_tb
 from types import coroutine
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from palm.core.application_errors import label_of
 from palm.payloads.answers import checked, is_answer
 from palm.runtime.user_code.declarations.functions import Function
+from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.sim.cluster import Cluster
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
@@ -28,6 +29,12 @@ from palm.sim.user_code.unsupported.real_io import RealIO
 from palm.sim.user_code.user_files import is_user_file
 
 MAX_SHOWN_RESULTS = 10
+
+
+class _Begin(Protocol):
+    """Records the start of a call. `process` is needed outside user code, where there is no current one."""
+
+    def __call__(self, payloads: tuple[Any, ...], process: effects.Process | None = None) -> Execution | None: ...
 
 
 class FunctionTracer:
@@ -51,10 +58,10 @@ class FunctionTracer:
         code = getattr(inspect.unwrap(function), "__code__", None)
         line = SourceLine(code.co_filename, code.co_firstlineno) if code and is_user_file(code.co_filename) else None
 
-        def begin(payloads: tuple[Any, ...]) -> Execution | None:
+        def begin(payloads: tuple[Any, ...], process: effects.Process | None = None) -> Execution | None:
             if RealIO.active is not None:
                 RealIO.active.follow_calls_once(original)
-            return self._begin(instance, name, version, line, payloads)
+            return self._begin(instance, name, version, line, payloads, process or effects.current_process())
 
         if inspect.isasyncgenfunction(function):
             return wraps(function)(self._wrap_async_generator(function, begin))
@@ -63,9 +70,14 @@ class FunctionTracer:
         return wraps(function)(self._wrap_plain(function, begin))
 
     def _begin(
-        self, instance: str, function: str, version: str, line: SourceLine | None, payloads: tuple[Any, ...]
+        self,
+        instance: str,
+        function: str,
+        version: str,
+        line: SourceLine | None,
+        payloads: tuple[Any, ...],
+        process: effects.Process | None,
     ) -> Execution | None:
-        process = effects.current_process()
         if process is None or self._timeline.is_full:
             return None
         message = current_message()
@@ -108,8 +120,10 @@ class FunctionTracer:
 
     # -- plain functions ----------------------------------------------------------------------------------------------
 
-    def _wrap_plain(self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]) -> Function:
+    def _wrap_plain(self, function: Function, begin: _Begin) -> Function:
         def traced(*payloads: Any) -> Any:
+            if not self._timeline.has_quiet_rows and (work := CURRENT.get()) and work.batch.header.is_direct:
+                return self._run_row(function, begin, payloads, work)
             execution = begin(payloads)
             if execution is None:
                 return function(*payloads)
@@ -126,6 +140,32 @@ class FunctionTracer:
             return result
 
         return traced
+
+    def _run_row(self, function: Function, begin: _Begin, payloads: tuple[Any, ...], work: Work) -> Any:
+        """Call a function, and record that only if it does I/O, raises or yields. Recording costs more than a row."""
+        recorded: list[Execution | None] = []
+
+        def record() -> Execution | None:
+            if not recorded:
+                recorded.append(begin(payloads, process))
+            return recorded[0]
+
+        process = cast(effects.Process, effects.current_process())
+        key = process.label, work.batch.header, work.batch.sequences[work.index]
+        self._timeline.unrecorded[key] = record
+        try:
+            result = function(*payloads)
+        except Exception as error:  # recorded, and raised again
+            if execution := record():
+                self._raised(execution, error)
+            raise
+        finally:
+            self._timeline.unrecorded.pop(key, None)
+        if isinstance(result, Iterator) and (execution := record()):
+            return self._follow(execution, result)
+        if recorded and (execution := recorded[0]):
+            self._returned(execution, result)
+        return result
 
     def _follow(self, execution: Execution, results: Iterator[Any]) -> Iterator[Any]:
         first: list[Any] = []
@@ -148,7 +188,7 @@ class FunctionTracer:
 
     # -- async functions ----------------------------------------------------------------------------------------------
 
-    def _wrap_coroutine(self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]) -> Function:
+    def _wrap_coroutine(self, function: Function, begin: _Begin) -> Function:
         async def traced(*payloads: Any) -> Any:
             await self._shuffle()
             execution = begin(payloads)
@@ -166,9 +206,7 @@ class FunctionTracer:
 
         return traced
 
-    def _wrap_async_generator(
-        self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]
-    ) -> Function:
+    def _wrap_async_generator(self, function: Function, begin: _Begin) -> Function:
         async def traced(*payloads: Any) -> AsyncIterator[Any]:
             await self._shuffle()
             execution = begin(payloads)

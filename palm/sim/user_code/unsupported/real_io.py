@@ -144,7 +144,7 @@ class RealIO:
         if self._poller is not None:
             self._check(sys._getframe() if was_in_server else None)
         for path in self.versions.find_changed() if self._compares_versions else ():
-            if was_in_server and not _is_ignored(path):
+            if was_in_server and not is_ignored(path):
                 self.found.setdefault(path, UnseenEffect(f"a library wrote to {path} from C", is_external=False))
         self._is_in_server = is_in_server
         if is_in_server and self._events_left > 0:
@@ -214,7 +214,7 @@ class RealIO:
                 status = posix.fstat(descriptor)
                 self._files[descriptor] = path, (status.st_size, status.st_mtime_ns)
                 is_changed = self._files[descriptor][1] != version and status.st_ino == self._inodes[descriptor]
-                if is_changed and path not in self.simulated_paths and not _is_ignored(path):
+                if is_changed and path not in self.simulated_paths and not is_ignored(path):
                     is_database = path.endswith(_DATABASE_SUFFIXES)
                     changes.append((f"wrote to {path}{f': {_ADVICE}' * is_database}", is_database))
         if changes and frame is not None and not is_importing() and "importlib" not in frame.f_code.co_filename:
@@ -246,7 +246,7 @@ class RealIO:
                     sockets.append(descriptor)
                 elif stat.S_ISREG(status.st_mode) and status.st_nlink:
                     link = f"/proc/self/fd/{descriptor}"
-                    if posix.lstat(link).st_mode & stat.S_IWUSR and not _is_ignored(path := posix.readlink(link)):
+                    if posix.lstat(link).st_mode & stat.S_IWUSR and not is_ignored(path := posix.readlink(link)):
                         self._files[descriptor] = path, (-1, -1)
         self._unconnected &= self._inodes.keys()
         self._unconnected.update(sockets if is_in_server else ())
@@ -305,7 +305,7 @@ def _is_logging(frame: FrameType | None) -> bool:
     return False
 
 
-def _is_ignored(path: str) -> bool:
+def is_ignored(path: str) -> bool:
     """Whether a file matches `_IGNORED`, or holds a log or pytest's output. The plugin is loaded only under pytest."""
     if _IGNORED.search(path) or path in getattr(sys.modules.get("palm.pytest_plugin"), "OUTPUT_PATHS", ()):
         return True
