@@ -14,23 +14,31 @@ from palm.cli.cluster import add_client_options, open_client
 from palm.cli.options import endpoints, name, password, seconds
 from palm.cli.output import print_error, print_notice
 from palm.cli.parser import CommandParser
+from palm.core.instance import Instance
 from palm.runtime.security.revocation import ADMIN, Revocation, revoke
 from palm.runtime.security.roles import commands, roles
 from palm.runtime.security.secure_mode import Security, disable_security, secure, security
+from palm.runtime.security.start_check import ANYBODY_CAN_JOIN
 
 _OPERATIONS = {
-    "on": "encrypt all connections and admit only members, without interrupting running jobs",
-    "off": "go back to unencrypted connections that anybody can open",
-    "status": "show whether the cluster is secure; exit with 1 if it is not, or if any instance is unencrypted",
+    "on": "turn roles on, and encrypt loopback connections too, without interrupting running jobs",
+    "off": "switch to unencrypted connections that anybody can open",
+    "status": "show who can use the cluster; exit with 1 if roles are not on, or if any instance is unencrypted",
     "roles": "print the etcdctl commands that create the roles for callers, servers and operators",
     "revoke": "remove an etcd user's roles for this cluster and disconnect all of that user's processes",
 }
 _STATES = {
     "on": "is secure: only members can connect, and all traffic is encrypted",
+    "members": "admits only members, over encrypted connections; roles and `callers=` begin with `palm secure on`",
     "open": "is open: anybody who can reach its ports can call functions, read stores and drain instances",
     "securing": "is switching to encrypted connections (run `palm secure on` to finish)",
     "opening": "is switching to open connections (run `palm secure off` to finish)",
 }
+_REMAINING_STEPS = """\
+# The roles exist, but restrict nobody until these steps are done too:
+#   etcdctl user grant-role USER ROLE    (for the user of each process)
+#   etcdctl auth enable
+#   palm secure on --namespace {namespace} --user {admin}"""
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -68,34 +76,46 @@ def run(args: argparse.Namespace) -> int:
         else:
             change = secure if args.operation == "on" else disable_security
             status = client.operate(partial(change, timeout_ns=round(args.wait * 1e9)))
-    _show_status(status, args)
+        has_users = client.operate(lambda engine: engine.host.registry.requires_login())
+    _show_status(status, has_users, args)
     return 1 if args.operation == "status" and (status.state != "on" or status.open) else 0
 
 
-def _show_status(status: Security, args: argparse.Namespace) -> None:
+def _show_status(status: Security, has_users: bool, args: argparse.Namespace) -> None:
+    state = _state_name(status)
     if args.json:
         open_instances = [
             {"server": member.server, "instance": member.peer, "host": member.host} for member in status.open
         ]
         members = [{**member._asdict(), "count": count} for member, count in sorted(status.members.items())]
-        guarded = len(status.guarded)
-        print(json.dumps({"state": status.state, "guarded": guarded, "open": open_instances, "members": members}))
+        summary = {"state": state, "guarded": len(status.guarded), "open": open_instances, "members": members}
+        print(json.dumps(summary | {"requires_login": has_users}))
         return
-    print_notice("secure", f"the cluster {args.namespace} {_STATES[status.state]}")
-    for member in status.guarded if status.state == "open" else ():
-        print_notice(
-            "secure",
-            f"{member.server} {member.peer} on {member.host} still admits only members (`palm secure off` opens it)",
-        )
-    for member in status.open if status.state != "open" else ():
-        print_notice(
-            "secure",
-            f"{member.server} {member.peer} on {member.host} does not support encryption, so members do not use it",
-        )
-    if status.state == "on":
+    print_notice("secure", f"the cluster {args.namespace} {_STATES[state]}")
+    if state == "open":
+        _list_instances(status.guarded, "still admits only members (`palm secure off` opens it)")
+        if not status.is_turned_off:
+            print_notice("secure", "a new instance will be closed to outsiders if it listens beyond loopback")
+    elif state == "members":
+        _list_instances(status.open, "is open, because it listens on loopback or runs an older release")
+    else:
+        _list_instances(status.open, "does not support encryption, so members do not use it")
+    if state in ("on", "members"):
         print_notice("secure", f"members: {_count_members(status)}")
-        if not (args.user or args.cert):
-            print_notice("secure", "etcd has no users, so anybody who can reach it can join: see `palm secure roles`")
+        if not has_users:
+            unless = ", unless it requires a client certificate" if args.cert else ""
+            print_notice("secure", f"{ANYBODY_CAN_JOIN}{unless}: see `palm secure roles`")
+
+
+def _state_name(status: Security) -> str:
+    """Return the state, or "members" for the default of a cluster that is not made of open instances alone."""
+    is_default = status.state == "open" and not status.is_turned_off
+    return "members" if is_default and (status.guarded or not status.open) else status.state
+
+
+def _list_instances(instances: list[Instance], text: str) -> None:
+    for instance in instances:
+        print_notice("secure", f"{instance.server} {instance.peer} on {instance.host} {text}")
 
 
 def _count_members(status: Security) -> str:
@@ -162,4 +182,6 @@ def _roles(args: argparse.Namespace) -> int:
                     return 1
                 if completed.returncode and command[1] != "add":  # the role may exist already
                     return 1
+    if args.apply:
+        print(_REMAINING_STEPS.format(namespace=args.namespace, admin=ADMIN))
     return 0

@@ -6,7 +6,7 @@ from typing import Any, Mapping, Sequence
 
 from palm import errors
 from palm.core.application_errors import check_status, decode_details, received_error
-from palm.core.client.side_effects import LiveCut, NeverStarted, Repeated
+from palm.core.client.side_effects import LiveCut, Marked, NeverStarted, Repeated
 from palm.core.message import STOPPED, DeadLetterPayload, Failure, Payload, StageInput, Status
 from palm.core.overload import decode_overloaded
 from palm.core.route import Route, RouteText
@@ -53,6 +53,8 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
             f"message {sequence} to {route_text}: an instance was lost or did not answer, and the job or a function "
             "of its route is at_most_once, so it may or may not have run"
         )
+    if isinstance(payload, Marked) and payload.cause:
+        error.args = (f"{error}: {payload.cause}",)
     if isinstance(error, MessageFailed):
         error.sequence = sequence
     return error

@@ -197,6 +197,9 @@ class Registry(Protocol):
     def watch(self, prefix: str, after: Revision) -> Watch:
         """Watch keys that start with `prefix` for changes at revisions greater than `after`."""
 
+    async def requires_login(self) -> bool:
+        """Return whether the registry has authentication enabled, so that only its users can read and write."""
+
     async def usage(self) -> StorageUsage:
         """Return the database size and the quota of the etcd member that this client is connected to."""
 

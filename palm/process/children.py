@@ -59,6 +59,7 @@ def process_context(
             name=f"{options.name}-{name}",
             log=log.info,
             on_behalf=options.name,
+            needs_role=options.inherits_roles,
         ),
         on_mark,
         options.namespace,

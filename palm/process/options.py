@@ -64,6 +64,8 @@ class ServerOptions:
     """
     preloaded_by: int | None = None
     """The id of the `palm restart` that loaded this worker's template, 0 for the first, or None without `--preload`."""
+    inherits_roles: bool = False
+    """Whether this worker follows one that enforced roles, which the registry may have forgotten."""
 
     def __post_init__(self) -> None:
         check_name("server", self.name)

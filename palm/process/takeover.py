@@ -24,9 +24,10 @@ import msgspec
 from palm.net.background_tasks import BackgroundTasks
 from palm.net.children.fork_server import environment_with_palm
 from palm.net.system import forks
-from palm.process.channel import Channel, Replace
+from palm.process.channel import Channel, Inheritance, Replace
 from palm.process.dev_registry import DevRegistry
 from palm.process.launch import Launch
+from palm.process.lineage import Lineage
 from palm.process.options import ServerOptions
 from palm.process.supervisor import Slot, Supervisor, SupervisorSettings, run_supervisor
 from palm.process.terminal import flush_output, identify, print_json, say
@@ -55,6 +56,7 @@ class _State(msgspec.Struct):
     """The worker's unanswered request for a replacement."""
     draining: list[tuple[int, int]] = []
     """The `pid` and `fd` of each worker that has been replaced in turn."""
+    inheritance: Inheritance = Inheritance(is_replacement=True)
 
 
 class Takeover:
@@ -64,8 +66,9 @@ class Takeover:
     The thread has its own event loop, which the old code cannot block. The methods are called from other threads.
     """
 
-    def __init__(self, options: ServerOptions, dev_registry: DevRegistry) -> None:
+    def __init__(self, options: ServerOptions, dev_registry: DevRegistry, lineage: Lineage) -> None:
         self._options = options
+        self._lineage = lineage
         self._dev_registry = dev_registry
         self._loop: asyncio.AbstractEventLoop | None = None
         self._slot: Slot | None = None
@@ -121,13 +124,14 @@ class Takeover:
             successor = Worker.start(launch, dies_with_thread=settings.dies_with_thread)
         except OSError as error:
             return f"the new worker cannot be started: {error}"
+        successor.lineage, successor.is_replacement = self._lineage, True
         slot = self._slot = Slot(f"the worker of {options.name}", launch, successor)
         if error_text := await successor.try_as_replacement(request, options.name, options.drain_s):
             self._slot = None
             await successor.orphans_reported.wait()
             return error_text
         if not self._is_stopping:
-            self._supervisor = Supervisor([slot], settings, self._dev_registry)
+            self._supervisor = Supervisor([slot], settings, self._dev_registry, self._lineage)
             self._supervisor.adopt(successor)
             self._tasks.add(asyncio.create_task(self._supervisor.keep_alive(slot)))
         self._tasks.add(asyncio.create_task(self._exit_when_overdue()))
@@ -186,6 +190,7 @@ class Takeover:
             options.json_logs,
             slot.request or (slot.worker.request if slot.worker else None),
             [_hand_over(worker) for worker in (slot.replacement, *slot.draining)],
+            self._lineage.inheritance(is_replacement=True),
         )
         flush_output()
         # Blocked signals stay pending across the exec, until the supervisor has installed its handlers.
@@ -223,7 +228,9 @@ def _supervise_successor() -> int:
 
     async def supervise(dev_registry: DevRegistry) -> int:
         slot = Slot(f"the worker of {state.server}", Launch(state.command, state.folder, environment))
-        supervisor = Supervisor([slot], SupervisorSettings(drain_s=state.drain_s), dev_registry)
+        supervisor = Supervisor(
+            [slot], SupervisorSettings(drain_s=state.drain_s), dev_registry, Lineage(state.inheritance)
+        )
         if state.fd >= 0:
             worker = _take_over(state.pid, state.fd)
             worker.server, worker.is_ready, worker.is_healthy, worker.request = state.server, True, True, state.request

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from palm.runtime.security.secure_listener import SecuritySettings
 from palm.scenario.actions.processes import Upgrade
 from palm.scenario.actions.registry import EnableSecureMode
 from palm.scenario.chaos import CHAOS, Chaos
@@ -82,10 +83,12 @@ class Scenario:
 
     @property
     def can_be_secure(self) -> bool:
-        """Whether the scenario's script ever turns the cluster's secure mode on. If the script never turns secure mode
-        on, the simulated processes do not watch the registry for a change of mode.
-        """
-        return any(isinstance(step.action, EnableSecureMode) for step in self.script)
+        """Whether any instance ever admits only members. Otherwise no process watches the security state."""
+        return self.world.members_only or any(isinstance(step.action, EnableSecureMode) for step in self.script)
+
+    @property
+    def security(self) -> SecuritySettings:
+        return SecuritySettings(is_exposed=self.world.members_only, requires_roles=self.world.members_only)
 
     @property
     def modules(self) -> list[Module]:

@@ -290,6 +290,8 @@ class WorldBlock:
         FieldKey("servers", map_of(_SERVER, min_items=1)),
     ]
     registry: Annotated[RegistryBlock, FieldKey("registry", block_of(RegistryBlock, "registry"))] = RegistryBlock()
+    members_only: Annotated[bool, FieldKey("members_only", FLAG)] = False
+    """Whether instances start as they do on a network address, and so admit only members."""
     services: Annotated[Mapping[str, ServiceBlock], FieldKey("services", SERVICES)] = field(
         default_factory=lambda: MappingProxyType({})
     )

@@ -20,6 +20,7 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.polling import wait_until
 from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
+from palm.runtime.security.secure_listener import SecuritySettings
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.declarations.functions import (
     Function,
@@ -198,6 +199,8 @@ class Cluster:
         """Whether each new process queries the registry to find out if the cluster requires encrypted connections.
         Processes in production make this query too. Checking for encryption adds one registry watch per process.
         """
+        self.security = SecuritySettings()
+        """The settings of each new instance, if `can_be_secure` is true."""
         self._credentials = registry.set_up(self.world.registry)
         self.recorder = Recorder(self.world.kernel)
         self.instances: dict[str, list[SimInstance]] = {}
@@ -376,6 +379,7 @@ class Cluster:
             context=context,
             start_child=partial(self._start_child, instance, host),
             guarded_transport=host.transport if self.can_be_secure else None,
+            security=self.security,
         )
         bind(server, context)
         self.on_context(context)

@@ -113,6 +113,7 @@ class ServerProcess:
             context=context,
             start_child=partial(self._start_child, self._child_starter(context)),
             guarded_transport=host.transport if agent.scenario.can_be_secure else None,
+            security=agent.scenario.security,
         )
         bind(server, context)
         agent.directories.append(instance.directory)

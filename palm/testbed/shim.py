@@ -206,6 +206,9 @@ class ShimRegistry:
     async def get(self, prefix: str, *, at: Revision | None = None) -> Listing:
         return await self._request("get", lambda: self._inner.get(prefix, at=at))
 
+    async def requires_login(self) -> bool:
+        return await self._request("requires_login", self._inner.requires_login)
+
     async def usage(self) -> StorageUsage:
         return await self._request("usage", self._inner.usage)
 

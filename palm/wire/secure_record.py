@@ -15,8 +15,12 @@ State = Literal["open", "securing", "on", "opening"]
 
 In the state `securing`, servers are switching to encrypted connections, and unencrypted connections still work. In the
 state `on`, all connections are encrypted. In the state `opening`, servers are switching back to unencrypted
-connections. A namespace that has no security record in the registry is in the state `open`, and uses no encryption.
+connections. A namespace that has no security record is in the state `open` too, but there an instance that other
+machines can reach admits only members (see `is_turned_off`).
 """
+
+GUARDED_STATES: Final = ("securing", "on")
+"""The states in which every instance admits only members."""
 
 ROLE_PREFIXES: Final = ("operators", "instances", "callers", "clients")
 """The registry key prefixes under which members of a secure cluster register. Each role has its own prefix. etcd's
@@ -34,6 +38,13 @@ class MemberRecord(NamedTuple):
 
     role: str
     name: str = ""
+
+
+class SeenState(NamedTuple):
+    """The security state that a process enforces, and the revision of the last record that it has read, or 0."""
+
+    state: State = "open"
+    revision: int = 0
 
 
 def secure_key(cluster: str) -> str:
@@ -54,10 +65,15 @@ def is_undo(value: bytes) -> bool:
     return value in (encode_state("opening", is_undo=True), encode_state("open", is_undo=True))
 
 
+def is_turned_off(value: bytes | None) -> bool:
+    """Whether `palm secure off` has written the record, which is the only way to open an instance on a network."""
+    return value is not None and decode_state(value) in ("opening", "open") and not is_undo(value)
+
+
 def decode_state(value: bytes | None) -> State:
     """Decode a namespace's security state.
 
-    A missing record (None) means that security is off. A malformed record is treated as if security were on, so that
+    A missing record (None) means that roles are off. A malformed record is treated as if security were on, so that
     corrupt data cannot disable encryption.
     """
     if value is None:

@@ -163,6 +163,13 @@ BUGS = (
         {"secure/revoked": "custom"},
     ),
     Planted(
+        "admission-ends-with-the-lease",
+        "runtime.security.membership:Membership._on_member_record",
+        remove_statements("put_bounded"),
+        "without roles, a client that loses the registry is cut off from the servers too",
+        {"secure/members-only": "goodput"},
+    ),
+    Planted(
         "later-keys-unknown",
         "runtime.security.membership:Membership._on_member_record",
         prepend("if self._has_loaded_members: return"),

@@ -208,7 +208,8 @@ def test_roles_are_applied_without_the_variable_that_etcdctl_warns_about(tmp_pat
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("ETCDCTL_API", "3")
     assert main(["secure", "roles", "--server", "shop", "--apply"]) == 0
-    assert set(capfd.readouterr().err.splitlines()) == {"unset"}
+    output, errors = capfd.readouterr()
+    assert set(errors.splitlines()) == {"unset"} and "palm secure on" in output.splitlines()[-1]
 
 
 def test_other_passwords_are_hidden_only_in_a_url() -> None:

@@ -1,4 +1,4 @@
-"""What an outsider without an etcd account can do to an open and a secure cluster, using an ordinary client."""
+"""What an outsider without an etcd account can do to a cluster in each security state, using an ordinary client."""
 
 from __future__ import annotations
 
@@ -118,30 +118,10 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
         yield made
 
 
-def test_outsider_has_no_access_to_a_secure_cluster(net: Network) -> None:
-    """In an open cluster, the outsider can call, read the store, drain the server and see others' traffic."""
-    seen = net.folder / "seen"
-    net.start("server", "capture", sys.executable, "-c", CAPTURE, str(seen), ready="ready")
-    server = net.serve()
-    log, warning = net.folder / "letters.log", "letters is open: anyone who can reach that port"
-    wait_until(lambda: warning in log.read_text(), START_S, log.read_text)
-    words = [token_hex(16) for _ in range(2)]
-
+def check_outsider_is_kept_out(net: Network, server: Process, seen: Path) -> None:
+    word = token_hex(16)
     net.copy_records_to_outsider()
-    assert net.palm("member", "call", "letters.echo", words[0], "--user", "web").stdout == words[0]
-    until(lambda: words[0].encode() in seen.read_bytes())
-    assert net.palm("outsider", "call", "letters.echo", "hello").stdout == "hello"
-    assert net.palm("outsider", "store", "letters", "put", "key", "mine").returncode == 0
-    assert net.palm("outsider", "store", "letters", "get", "key").stdout.strip() == "mine"
-    net.palm("outsider", "drain", "letters", "--wait", "5")
-    assert server.wait(START_S) == 0
-
-    server = net.serve()
-    done = net.palm("member", "secure", "on", "--user", "root")
-    assert done.returncode == 0, done.stderr
-    net.copy_records_to_outsider()
-    assert json.loads(net.palm("member", "secure", "status", "--json", "--user", "root").stdout)["state"] == "on"
-    assert net.palm("member", "call", "letters.echo", words[1], "--user", "web").stdout == words[1]
+    assert net.palm("member", "call", "letters.echo", word, "--user", "web").stdout == word
     attempts = [
         net.start_as_outsider("call", "letters.echo", "hello", "--timeout", "4"),
         net.start_as_outsider("store", "letters", "get", "key", "--timeout", "4"),
@@ -149,4 +129,32 @@ def test_outsider_has_no_access_to_a_secure_cluster(net: Network) -> None:
     ]
     assert [attempt.wait(60) for attempt in attempts] == [1, 1, 1]
     assert net.palm("member", "call", "letters.echo", "still here", "--user", "web").stdout == "still here"
-    assert server.poll() is None and words[1].encode() not in seen.read_bytes()
+    assert server.poll() is None and word.encode() not in seen.read_bytes()
+
+
+def test_outsider_has_access_only_after_secure_off(net: Network) -> None:
+    """Then the outsider can call, read the store, drain the server and see others' traffic."""
+    seen = net.folder / "seen"
+    net.start("server", "capture", sys.executable, "-c", CAPTURE, str(seen), ready="ready")
+    server = net.serve()
+    log, warning = net.folder / "letters.log", "letters is open: anyone who can reach that port"
+    wait_until(lambda: "admits only members" in log.read_text(), START_S, log.read_text)
+    check_outsider_is_kept_out(net, server, seen)
+
+    assert net.palm("member", "secure", "off", "--user", "root").returncode == 0
+    word = token_hex(16)
+    net.copy_records_to_outsider()
+    assert net.palm("member", "call", "letters.echo", word, "--user", "web").stdout == word
+    until(lambda: word.encode() in seen.read_bytes())
+    assert net.palm("outsider", "call", "letters.echo", "hello").stdout == "hello"
+    assert net.palm("outsider", "store", "letters", "put", "key", "mine").returncode == 0
+    assert net.palm("outsider", "store", "letters", "get", "key").stdout.strip() == "mine"
+    net.palm("outsider", "drain", "letters", "--wait", "5")
+    assert server.wait(START_S) == 0
+
+    server = net.serve()
+    wait_until(lambda: warning in log.read_text(), START_S, log.read_text)
+    done = net.palm("member", "secure", "on", "--user", "root")
+    assert done.returncode == 0, done.stderr
+    assert json.loads(net.palm("member", "secure", "status", "--json", "--user", "root").stdout)["state"] == "on"
+    check_outsider_is_kept_out(net, server, seen)

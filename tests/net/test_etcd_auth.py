@@ -134,6 +134,8 @@ async def test_rule_10_credentials_work_with_authentication_disabled() -> None:
     with etcd() as cluster:
         async with opened(cluster.settings(user="root", password="later")) as registry:
             await registry.put(PREFIX + "k", b"")
+            async with opened(cluster.settings()) as anonymous:
+                assert not await registry.requires_login() and not await anonymous.requires_login()
             await asyncio.to_thread(cluster.etcdctl, "user", "add", "root:later")
             await asyncio.to_thread(cluster.etcdctl, "user", "grant-role", "root", "root")
             await asyncio.to_thread(cluster.etcdctl, "auth", "enable")

@@ -13,15 +13,22 @@ from palm.core.message import Payload, Status
 from palm.core.overload import decode_overloaded
 
 
-class NeverStarted(bytes):
+class Marked(bytes):
+    """The payload of a message that has no result."""
+
+    cause = ""
+    """A problem of the client itself that may explain the outcome."""
+
+
+class NeverStarted(Marked):
     """The payload of an expired or cancelled message for which no function has started, and none will."""
 
 
-class Repeated(bytes):
+class Repeated(Marked):
     """The payload of a failed message that may also have run in an earlier attempt."""
 
 
-class LiveCut(bytes):
+class LiveCut(Marked):
     """The payload of a live stream that has ended with an unknown outcome."""
 
 
@@ -36,6 +43,15 @@ def mark_outcomes(
 ) -> list[Payload]:
     """Return the payloads with their marks. The messages must not have ended yet."""
     return [_mark(job, *outcome) for outcome in zip(sequences, payloads, statuses, strict=True)]
+
+
+def with_cause(cause: str, payload: Payload, status: int) -> Payload:
+    """Return the payload, with `cause` added if the message has ended because no answer arrived."""
+    if status not in (Status.EXPIRED, Status.UNKNOWN_FATE) or not isinstance(payload, bytes):
+        return payload
+    marked = type(payload)(payload) if isinstance(payload, Marked) else Marked(payload)
+    marked.cause = cause
+    return marked
 
 
 def is_unstarted(job: JobState, sequence: int) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from palm.core.bounded import put_bounded
-from palm.errors import Compacted, LeaseLost
+from palm.errors import AuthRefused, Compacted, LeaseLost
 from palm.ports.registry import (
     NO_LEASE,
     Committed,
@@ -23,7 +23,7 @@ from palm.ports.registry import (
 from palm.runtime.etcd import records
 from palm.runtime.etcd.calls import Calls
 from palm.runtime.etcd.connection import ClientSettings, Connection, Scheduler
-from palm.runtime.etcd.failures import ResponseTooLarge
+from palm.runtime.etcd.failures import AuthDisabled, ResponseTooLarge
 from palm.runtime.etcd.watch import EtcdWatch
 from palm.wire import etcd as wire
 
@@ -114,6 +114,19 @@ class EtcdClient:
         watch = EtcdWatch(self.calls, prefix, records.int64(after, "after"), self._forget_watch)
         self._watches[watch] = None
         return watch
+
+    async def requires_login(self) -> bool:
+        tokens = self.calls.tokens
+        if tokens.has_credentials:
+            return bool(await tokens.get(self.calls.begin(wire.AUTHENTICATE.name).deadline))
+        # A certificate may be this client's login. AuthStatus would tell, but etcd 3.4 lacks it.
+        try:
+            await self.calls.send(wire.AUTHENTICATE, wire.AuthenticateRequest())
+        except AuthDisabled:
+            return False
+        except AuthRefused:
+            pass  # etcd has looked for the user
+        return True
 
     async def usage(self) -> StorageUsage:
         status = await self.calls.send(wire.STATUS, wire.StatusRequest())

@@ -42,8 +42,7 @@ async def revoke(host: Host, cluster: str, user: str, timeout_ns: int) -> Revoca
     registry = host.registry
     assert isinstance(registry, EtcdClient), "managing users is not part of the registry port"
     await _secure_record(registry, cluster)
-    tokens = registry.calls.tokens
-    if tokens.has_credentials and not await tokens.get(host.now() + timeout_ns):
+    if not await registry.requires_login():
         raise BadRequest("etcd has authentication disabled, so its users have no effect; run `etcdctl auth enable`")
     roles = await _remove_roles(registry.calls, cluster, user)
     return Revocation(roles, await roll_call(host, cluster, timeout_ns))

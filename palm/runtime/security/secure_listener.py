@@ -4,13 +4,14 @@ members.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Callable
 
 from palm.ports.host import Host
 from palm.ports.transport import Address, GuardedTransport
 from palm.runtime.polling import retry_request, wait_until
 from palm.runtime.security.membership import Membership
-from palm.wire.secure_record import State
+from palm.wire.secure_record import SeenState, State
 
 RETRY_DELAY_NS = 300_000_000
 POLL_INTERVAL_NS = 50_000_000
@@ -18,6 +19,19 @@ _SETTLED = ("on", "open")
 """The security states in which the cluster has finished switching secure mode on or off. In these states, an instance
 must close the socket that it listened on before the switch.
 """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecuritySettings:
+    """How an instance was started, as far as its security depends on that."""
+
+    is_exposed: bool = False
+    """Whether other machines can reach the instance, which then admits only members until `palm secure off`."""
+    requires_roles: bool = False
+    """Whether the instance refuses to start if it has `callers=`, etcd requires a login, and roles are not on."""
+    inherited: SeenState = SeenState()
+    on_seen: Callable[[SeenState], None] = lambda seen: None
+    """Receives the state that the instance's replacement has to inherit."""
 
 
 class SecureListener:
@@ -33,10 +47,21 @@ class SecureListener:
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
         *,
+        settings: SecuritySettings = SecuritySettings(),
         on_move: Callable[[Address, bool], None] = lambda address, moving: None,
         on_roll_call: Callable[[], None] = lambda: None,
     ) -> None:
-        self.membership = Membership(host, cluster, log, warn, on_state=self._on_state, on_roll_call=on_roll_call)
+        self.membership = Membership(
+            host,
+            cluster,
+            log,
+            warn,
+            inherited=settings.inherited,
+            on_seen=settings.on_seen,
+            on_state=self._on_state,
+            on_roll_call=on_roll_call,
+        )
+        self.settings = settings
         self._on_move = on_move
         """Called with the instance's new listening address, and with whether some peers are still connected to the
         previous address.
@@ -44,23 +69,27 @@ class SecureListener:
         self._host = host
         self._transport = transport
         self._log = log
-        self._is_guarded = False
+        self.is_guarded = False
         self._is_changing = True
         """Whether `start` or `_switch` is adapting the transport to the cluster's security state."""
 
     async def start(self) -> None:
-        """Read the cluster's security state, and switch the transport's encryption on if the cluster is secure. Raises
-        `RegistryError`.
+        """Read the cluster's security state, and switch the transport's encryption on if the instance needs it.
+        Raises `RegistryError`.
         """
         await self.membership.start()
-        if self.membership.is_guarded:
+        if self._needs_guard:
             await self.membership.load_members()
             self._configure_transport()
         self._is_changing = False
 
+    @property
+    def _needs_guard(self) -> bool:
+        return self.membership.is_guarded or (self.settings.is_exposed and not self.membership.is_turned_off)
+
     def _configure_transport(self) -> Address:
-        self._is_guarded = self.membership.is_guarded
-        return self._transport.guard(self.membership.may_join if self._is_guarded else None)
+        self.is_guarded = self._needs_guard
+        return self._transport.guard(self.membership.admits if self.is_guarded else None)
 
     def _on_state(self, state: State) -> None:
         if not self._is_changing:
@@ -72,9 +101,9 @@ class SecureListener:
         while this method is running.
         """
         reached: State | None = None
-        while reached != self.membership.state:
+        while reached != self.membership.state or self.is_guarded != self._needs_guard:
             reached = self.membership.state
-            if self._is_guarded != self.membership.is_guarded:
+            if self.is_guarded != self._needs_guard:
                 await retry_request(
                     self._host,
                     self.membership.load_members,

@@ -10,23 +10,27 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from palm.core.message import Instance
+from palm.core.message import Instance, Peer
 from palm.core.peers.address import without_key
 from palm.errors import BadRequest
+from palm.ports.registry import Revision
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.survey import survey_instances
-from palm.wire.record import cluster_prefix
+from palm.wire.record import client_key, cluster_prefix
 from palm.wire.secure_record import (
     ROLE_PREFIXES,
     MemberRecord,
     State,
     decode_state,
     encode_state,
+    is_turned_off,
     parse_member_key,
     secure_key,
 )
 
 POLL_INTERVAL_NS = 50_000_000
+CLIENT_TIMEOUT_NS = 3_000_000_000
+"""How long the switch waits for clients to register with their roles. A frozen or crashed one must not hold it up."""
 
 
 class Security(NamedTuple):
@@ -41,6 +45,8 @@ class Security(NamedTuple):
     """For each set of permissions, the number of clients that have those permissions. The client that asks for the
     security state is not counted.
     """
+    is_turned_off: bool
+    """Whether the state is the result of `palm secure off`."""
 
 
 async def security(engine: ClientEngine) -> Security:
@@ -57,8 +63,9 @@ async def security(engine: ClientEngine) -> Security:
     members = Counter(member for member in by_peer.values() if member.role != "instances")
     instances = await engine.instances()
     encrypted = [instance for instance in instances if without_key(instance.address)[1]]
-    state = decode_state(values.get(secure_key(engine.cluster)))
-    return Security(state, encrypted, [instance for instance in instances if instance not in encrypted], members)
+    unencrypted = [instance for instance in instances if instance not in encrypted]
+    record = values.get(secure_key(engine.cluster))
+    return Security(decode_state(record), encrypted, unencrypted, members, is_turned_off(record))
 
 
 async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
@@ -71,7 +78,7 @@ async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
     """
     before = await security(engine)
     if before.state != "on":
-        await _write_state(engine, "securing")
+        await _wait_for_clients(engine, await _write_state(engine, "securing"), min(timeout_ns, CLIENT_TIMEOUT_NS))
     status = await _wait_for_instances(engine, timeout_ns, guarded=True)
     if status.open:
         outcome = "the cluster is only partly secure"
@@ -112,8 +119,22 @@ async def _open(engine: ClientEngine, timeout_ns: int, *, is_undo: bool) -> None
     await _write_state(engine, "open", is_undo)  # deleting the record would look like data loss
 
 
-async def _write_state(engine: ClientEngine, state: State, is_undo: bool = False) -> None:
-    await engine.host.registry.put(secure_key(engine.cluster), encode_state(state, is_undo=is_undo))
+async def _write_state(engine: ClientEngine, state: State, is_undo: bool = False) -> Revision:
+    return await engine.host.registry.put(secure_key(engine.cluster), encode_state(state, is_undo=is_undo))
+
+
+async def _wait_for_clients(engine: ClientEngine, announced: Revision, timeout_ns: int) -> None:
+    """Wait until each client has moved or rewritten its record since the revision `announced`.
+
+    Instances that are encrypted already have nothing to switch, and would otherwise apply the roles before the clients
+    have claimed them.
+    """
+    until = engine.host.now() + timeout_ns
+    while engine.host.now() < until:
+        clients = await engine.host.registry.get(client_key(engine.cluster, Peer("")))
+        if all(record.mod_revision > announced for record in clients.records):
+            return
+        await engine.host.sleep(POLL_INTERVAL_NS)
 
 
 async def _wait_for_instances(engine: ClientEngine, timeout_ns: int, *, guarded: bool) -> Security:

@@ -46,6 +46,12 @@ class UsersWorld(Protocol):
 UserCheck = Callable[[UsersWorld], Awaitable[None]]
 
 
+async def check_registry_reports_that_it_requires_a_login(world: UsersWorld) -> None:
+    """A client without a user finds that out too, because its certificate may be its login."""
+    assert await world.registry("palm", "secret").requires_login()
+    assert await world.registry("", "").requires_login()
+
+
 async def check_right_password_grants_access(world: UsersWorld) -> None:
     """Leases, writes, reads, transactions and watches all work under the role's prefix."""
     registry = world.registry("palm", "secret")

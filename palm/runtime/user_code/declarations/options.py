@@ -248,7 +248,8 @@ def function(
         process: Run this `def` function in child processes, for code that holds the GIL or can crash. Each child
             process has its own server object, and `concurrency` sets the number of child processes.
         callers: The servers and clients that may call the function in a secure cluster. The function's own server and
-            the cluster's operators may always call the function. This option has no effect unless secure mode is on.
+            the cluster's operators may always call the function. The option needs `palm secure on`, and where etcd
+            requires a login, the server does not start without it.
         rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
             gets an equal share of the limit, and spaces its calls evenly.
         cancellable: What happens to nested calls when the caller leaves. By default they see `self.message.cancelled`,
