@@ -24,6 +24,11 @@ from palm.core.backoff import Backoff
 MIN_FAILURES = 5
 """The number of consecutive failures after which a previously working instance can be ejected from load balancing."""
 
+BAD_INPUT_FAILURES = 32
+"""If every instance has this many consecutive failures, none is to blame. Even input of which half is bad practically
+never has so many in a row.
+"""
+
 MAX_FALSE_POSITIVE_RATE = 1e-4
 """An instance is ejected from load balancing only if its consecutive failures are unlikely to have happened by chance.
 The failures count as unlikely if the probability that a healthy instance fails as many times in a row is below this

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from palm.core.message import Peer, Recall
 from palm.core.scheduling.balancer import STUCK_NS, Balancer
 from palm.core.scheduling.send_window import TARGET_NS, SendWindow
@@ -64,6 +66,18 @@ def test_ejected_instance_gets_one_probe_and_returns_after_a_success() -> None:
     assert sender.send(3, REVIEW_AT) == "ab."
     finish(sender["a"], REVIEW_AT + MS)
     assert sender.send(2, REVIEW_AT + MS) == "aa"
+
+
+@pytest.mark.parametrize("failing", ["a", "ab", "abc"])
+def test_failures_enlarge_a_window_only_if_no_instance_does_better(failing: str) -> None:
+    sender = Sender("abc")
+    for now in range(BEGIN, BEGIN + 2 * TARGET_NS, MS):
+        sender.send(3, now)
+        for name, window in sender.windows.items():
+            finish(window, now, *((0, 1) if name in failing else (1, 0)))
+        sender.balancer.review(now)
+    assert (sender["a"].limit > 50) == (failing == "abc")
+    assert sender["c"].limit > 50
 
 
 def test_retry_is_not_used_as_a_probe() -> None:
