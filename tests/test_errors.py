@@ -114,3 +114,34 @@ def test_frames_of_nested_calls_do_not_change_a_functions_traceback(steps: list[
         return error
 
     assert format_own_traceback(chain("inner frames"), None) == "".join(traceback.format_exception(chain("")))
+
+
+def _raise_by(steps: list[str], text: str) -> None:
+    if not steps:
+        raise KeyError(text) if len(text) % 2 else {}[text]
+    try:
+        _raise_by(steps[1:], text)
+    except Exception as error:
+        if steps[0] == "wrap":
+            raise ValueError(text) from error
+        if steps[0] == "group":
+            raise ExceptionGroup(text, [error, TypeError()]) from None
+        if steps[0] == "handle":
+            raise ValueError(text)  # noqa: B904  # the context is under test
+        error.add_note(text)
+        raise
+
+
+@given(st.lists(st.tuples(st.lists(st.sampled_from(["pass", "handle", "wrap", "group"]), max_size=5), st.text())))
+def test_repeated_tracebacks_are_those_of_python(failures: list[tuple[list[str], str]]) -> None:
+    for steps, text in failures:
+        with pytest.raises(Exception) as raised:
+            _raise_by(steps, text)
+        assert format_own_traceback(raised.value, raised.tb) == "".join(traceback.format_exception(raised.value))
+
+
+def test_equal_code_in_two_files_keeps_its_own_file_name() -> None:
+    for file in "first.py", "second.py":
+        with pytest.raises(KeyError) as raised:
+            exec(compile("{}[0]", file, "exec"))
+        assert file in format_own_traceback(raised.value, raised.tb)
