@@ -19,7 +19,7 @@ SUBJECTS = {
     "map_reduce": ("word_count", "word_count_keys"),
     "keyed_streams": ("keyed_totals", "keyed_million", "sessions"),
     "files": (
-        *("everyday", "model_rows", "csv_job", "file_memory", "file_convert", "file_totals"),
+        *("everyday", "job_costs", "model_rows", "csv_job", "file_memory", "file_convert", "file_totals"),
         *("direct_one_file", "direct_keys", "direct_scale", "direct_slow", "file_night"),
         *("file_partitions", "partition_memory", "float_lists", "shipped_limits", "shipped_small"),
     ),

@@ -17,10 +17,18 @@ from bench.files.folder_jobs import Workers, clear
 from bench.harness.figures import Figure, among, by_system, is_installed
 from bench.harness.processes import Fleet, journal_folder
 
-SHARES_OF_SPARK = {"generator": 1.5, "record": 1.5, "rpc": 1.2, "model": 2, "dicts": 0.7, "frames": 1}
-"""The targets, in the order of the jobs. The README's job is not the first, because the JVM takes long to warm up."""
+SHARES_OF_SPARK = {
+    "generator": (1.2, 1),
+    "record": (1.2, 1),
+    "rpc": (0.9, 0.7),
+    "model": (1.2, 1),
+    "dicts": (1.2, 0.7),
+    "frames": (None, 1),
+}
+"""The targets with default settings and with `direct=True`, in the order of the jobs. The README's job is not the
+first, because the JVM takes long to warm up.
+"""
 
-ORDINARY_SHARE_OF_SPARK = 5
 SHIPPED_SHARE_OF_DIRECT = 1.25
 
 
@@ -51,22 +59,21 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
                 workload.check_output(out, expected)
                 return took_s
 
-            systems = {"PALM": start_palm(direct=True), "shipped": start_palm(direct="shipped"), **peers}
-            if name == "rpc":  # for one workload only, because it takes several times as long
-                systems["ordinary"] = start_palm(direct=False)
+            default_share, direct_share = SHARES_OF_SPARK[name]
+            systems = {} if default_share is None else {"default": start_palm(direct=False)}
+            systems |= {"direct": start_palm(direct=True), "shipped": start_palm(direct="shipped"), **peers}
             for run in [*systems.values()] * warm_up_jobs:
                 clear(out)
                 run()
             seconds = by_system(rounds, {system: partial(checked, run) for system, run in systems.items()})
-            ordinary_seconds = seconds.pop("ordinary", None)
-            shipped_seconds = seconds.pop("shipped")
-            yield among(f"everyday_{name}", "s", seconds, "Spark", "at most", SHARES_OF_SPARK[name])
-            shipped = seconds | {"PALM": shipped_seconds, "PALM direct": seconds["PALM"]}
+            of_peers = {peer: seconds[peer] for peer in peers}
+            if default_share is not None:
+                default = {"PALM": seconds["default"], **of_peers}
+                yield among(f"everyday_{name}_default", "s", default, "Spark", "at most", default_share)
+            direct = {"PALM": seconds["direct"], **of_peers}
+            yield among(f"everyday_{name}", "s", direct, "Spark", "at most", direct_share)
+            shipped = {"PALM": seconds["shipped"], **of_peers, "PALM direct": seconds["direct"]}
             yield among(f"everyday_{name}_shipped", "s", shipped, "PALM direct", "at most", SHIPPED_SHARE_OF_DIRECT)
-            if ordinary_seconds:
-                yield among("everyday_shipped", "s", shipped, "Spark", "at most")
-                ordinary = seconds | {"PALM": ordinary_seconds}
-                yield among("everyday_ordinary", "s", ordinary, "Spark", "at most", ORDINARY_SHARE_OF_SPARK)
 
         for name in SHARES_OF_SPARK:
             yield from compare(name)

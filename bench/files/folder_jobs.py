@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import psutil
 
 from bench.files.file_jobs import bounded
-from bench.files.folder_client import Direct
 from bench.harness.figures import Figure
 from bench.harness.processes import Fleet, ask, cpu_s, peak_rss_kib
 
@@ -34,7 +33,10 @@ class Measured(NamedTuple):
 
 
 class Workers:
-    """A registry, and the workers of the server class `target` under the name `work`, which may use `allowed`."""
+    """A registry, and the workers of the server class `target` under the name `work`, which may use `allowed`.
+
+    The workers and their clients import `palm` from the fleet's folder.
+    """
 
     def __init__(self, fleet: Fleet, target: str, *allowed: object, **environment: str) -> None:
         self._fleet = fleet
@@ -51,12 +53,13 @@ class Workers:
         return [self._fleet.start(*arguments, "--workers", str(WORKERS), **environment).pid]
 
     def start_client(
-        self, function: str, source: Mapping[str, Any], sink: Mapping[str, Any], *, direct: Direct
+        self, function: str, source: Mapping[str, Any], sink: Mapping[str, Any], **options: Any
     ) -> Callable[[], Measured]:
-        """Return a function that runs a new job in one warm process. `source` and `sink` are arguments of `Files`."""
-        next_job = self._fleet.rounds(
-            "bench.files.folder_client:jobs", etcd=self.etcd, function=function, source=source, sink=sink, direct=direct
-        )
+        """Return a function that runs a new job in one warm process. `source` and `sink` are arguments of `Files`, and
+        `options` those of `Client.run`.
+        """
+        arguments = {"etcd": self.etcd, "function": function, "source": source, "sink": sink, **options}
+        next_job = self._fleet.rounds("bench.files.folder_client:jobs", self._fleet.folder, **arguments)
 
         def run() -> Measured:
             begin_s = cpu_s(self._pids)

@@ -33,7 +33,7 @@ class Fleet:
     """A group of processes that are stopped at the end of a `with` block. They start in `folder`."""
 
     def __init__(self, folder: Path = REPOSITORY) -> None:
-        self._folder = folder
+        self.folder = folder
         self._processes: list[subprocess.Popen[str]] = []
 
     def __enter__(self) -> Self:
@@ -61,7 +61,7 @@ class Fleet:
     def program(self, *command: str, **environment: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             command,
-            cwd=self._folder,
+            cwd=self.folder,
             env=_environment() | environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
