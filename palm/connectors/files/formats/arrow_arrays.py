@@ -21,6 +21,7 @@ from uuid import UUID
 
 import pyarrow.compute
 
+from palm.connectors.files.formats.arrow_buffers import array_of
 from palm.connectors.files.formats.arrow_columns import KIND_OF_CLASS, TYPE_OF_KIND, ArrowField, ArrowType, text_mark_of
 from palm.connectors.files.formats.clock_ticks import TooPrecise, to_ticks
 from palm.named_jobs.row_values import (
@@ -60,12 +61,12 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField, *, i
     if text_mark == b"json":
         values = _as_json_texts(values, column_type)
     if text_mark:
-        return pyarrow.array(list(map(as_text, values)), pyarrow.string())
+        return array_of(list(map(as_text, values)), pyarrow.string())
     values = typed_column(values, _with_stored_text(column_type, field.type))
     try:
         if _needs_no_check(values, field.type):
             with suppress(pyarrow.ArrowInvalid):  # the converter may still find a form that fits, as for 0E+2
-                return pyarrow.array(values, field.type)
+                return array_of(values, field.type)
         as_float = _as_widened_float if is_widened else _as_float
         return pyarrow.array(list(map(_converter(field.type, as_float), values)), field.type)
     except KeyError as error:

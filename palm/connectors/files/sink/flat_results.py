@@ -15,6 +15,7 @@ import msgspec
 import pyarrow
 
 from palm.connectors.files.formats.arrow_arrays import are_within_scale, uuid_array, zone_flags
+from palm.connectors.files.formats.arrow_buffers import array_of, plain_array
 from palm.connectors.files.formats.arrow_columns import TYPE_OF_KIND, ZONE_UNKNOWN, ArrowType, written_type
 from palm.connectors.files.formats.table_schema import Schema
 from palm.connectors.files.sink.fitting import Fitted
@@ -53,9 +54,7 @@ def fit_flat_results(
     try:
         for name, field in fields.items():
             arrow_type = schema.field(name).type if name in written else _FIXED_TYPES[str(types[name])]
-            if not _fits(columns[name], types[name], arrow_type):
-                return None
-            arrays[name] = _to_array(columns[name], field, written_type(arrow_type))
+            arrays[name] = _to_array(columns[name], field, types[name], arrow_type)
         if partitioner is None:
             return Fitted(schema, [pyarrow.table(arrays)], [])
         table, partitions = split_table(partitioner, pyarrow.table(arrays))
@@ -86,9 +85,15 @@ def _fits(values: Iterable[Any], column_type: ColumnType, arrow_type: ArrowType)
     return bool(arrow_type == _FIXED_TYPES.get(str(column_type)))
 
 
-def _to_array(values: list[Any], field: FlatType, arrow_type: ArrowType) -> Any:
+def _to_array(values: list[Any], field: FlatType, column_type: ColumnType, arrow_type: ArrowType) -> Any:
+    """Raises ValueError unless the values fit."""
     if issubclass(field.scalar_class, Enum | UUID):
         values = msgspec.to_builtins(values)
+    # `plain_array` checks the values itself, so only the types need to match.
+    if _fits((), column_type, arrow_type) and (array := plain_array(values, arrow_type)) is not None:
+        return array
+    if not _fits(values, column_type, arrow_type):
+        raise ValueError("the values would change the column's type")
     if field.cls is UUID:
-        return uuid_array(pyarrow.array(values, pyarrow.string()), arrow_type)
-    return pyarrow.array(values, arrow_type)
+        return uuid_array(array_of(values, pyarrow.string()), written_type(arrow_type))
+    return pyarrow.array(values, written_type(arrow_type))
