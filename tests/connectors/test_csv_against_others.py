@@ -3,7 +3,7 @@
 import csv
 import io
 import json
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial
 from unittest import mock
@@ -17,13 +17,17 @@ from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
 from palm.connectors.files.formats import line_formats
+from palm.connectors.files.formats.csv_cells import Spellings
+from palm.connectors.files.formats.csv_columns import ColumnParser
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn, decode_rows
 from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.writers import write_file
+from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source import file_source
 from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import Field
 from tests.connectors.generation import generated
 from tests.connectors.test_reading_files import read
 
@@ -150,6 +154,25 @@ def test_columns_are_converted_like_single_cells(path, cells, cls):
     with mock.patch.object(CsvRows, "_convert_plainly", return_value=None):
         expected = rows_of(path, types={"b": cls})
     assert repr(rows_of(path, types={"b": cls})) == repr(expected)
+
+
+_PAIRS = st.sampled_from(["00", "01", "02", "12", "24", "29", "30", "60"])
+_DAYS = st.builds("{}-{}-{}".format, st.sampled_from(["0000", "2023", "2024"]), _PAIRS, _PAIRS) | st.just("2024-02-29")
+_ZONES = st.sampled_from(["", "Z", ".5", ".1234560Z"]) | st.builds("+{}:{}".format, _PAIRS, _PAIRS)
+_MOMENTS = st.builds("{}{}{}:{}:{}{}".format, _DAYS, st.sampled_from("T "), _PAIRS, _PAIRS, _PAIRS, _ZONES)
+
+
+@pytest.mark.parametrize(("kind", "cls", "texts"), [("date32", date, _DAYS), ("timestamp", datetime, _MOMENTS)])
+@given(data=st.data())
+def test_checked_dates_are_valid_and_decoded_as_from_json(kind, cls, texts, data):
+    cells = data.draw(st.lists(texts, min_size=1, max_size=2))
+    try:
+        column = ColumnParser("at", Field(kind), ReadOptions(), Spellings).parse_filled(cells)
+    except ValueError:
+        return
+    if column.decoded is not None:
+        assert column.values == cells and all(map(datetime.fromisoformat, cells))
+        assert repr(column.decoded) == repr(msgspec.json.decode(json.dumps(cells), type=list[cls]))
 
 
 @generated(100)

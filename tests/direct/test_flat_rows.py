@@ -290,7 +290,7 @@ def test_docstring_shows_the_code_that_is_generated(sim, monkeypatch):
     sources = []
 
     def observed(source, scope):
-        sources.append(indent(source, "    "))
+        sources.append(source)
         exec(source, scope)
 
     take_fast_path(monkeypatch)
@@ -300,5 +300,6 @@ def test_docstring_shows_the_code_that_is_generated(sim, monkeypatch):
 
     sim.client().run("job", Files(sim.folder / "in.csv"), "sales.copy", direct=True)
 
-    [source] = [source for source in sources if "current_columns" in source]
-    assert source in flat_rows.__doc__
+    [source] = [source for source in sources if "cell_0" in source]
+    [example] = [paragraph for paragraph in flat_rows.__doc__.split("\n\n") if "cell_0" in paragraph]
+    assert indent(example, " " * 8) in source

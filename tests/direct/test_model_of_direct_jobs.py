@@ -250,11 +250,11 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
 @pytest.mark.parametrize("route", sampled(TYPED_ROUTES, ["payments.instalments", "payments.arguments"]))
 @random_examples(3)
 def test_fast_path_for_typed_rows_equals_the_ordinary_job_in_the_simulator(route, seed):
-    run_rows, add_flat = FlatLoop._run_slice, SinkFiles.add_flat
+    generate_loop, add_flat = FlatLoop._generate_loop, SinkFiles.add_flat
 
-    def observed_run(self, start_calls, columns, *arguments):
-        reach("rows by column" if columns else "rows one by one")
-        return run_rows(self, start_calls, columns, *arguments)
+    def observed_loop(self, inputs, call):
+        reach("rows one by one" if inputs == "payload" else "rows by column")
+        return generate_loop(self, inputs, call)
 
     def observed_add(*arguments):
         if is_added := add_flat(*arguments):
@@ -263,7 +263,7 @@ def test_fast_path_for_typed_rows_equals_the_ordinary_job_in_the_simulator(route
 
     with pytest.MonkeyPatch.context() as patch:
         take_fast_path(patch)
-        patch.setattr(FlatLoop, "_run_slice", observed_run)
+        patch.setattr(FlatLoop, "_generate_loop", observed_loop)
         patch.setattr(SinkFiles, "add_flat", observed_add)
         compare_in_simulator(route, seed, None)
 

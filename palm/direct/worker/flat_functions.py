@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from dataclasses import MISSING, fields, is_dataclass, replace
+from decimal import Decimal
 from functools import cached_property
 from types import GenericAlias, NoneType
 from typing import Any, Callable, Iterator, Sequence
@@ -114,11 +115,17 @@ class FlatFunction:
         return all(name in records.names and _classes_in(records, name) == {field.cls} for name, field in fields)
 
     def call_source(self, cells: list[str]) -> str:
-        """Return statements for `scope` that call the method with an expression for each field, and set `value`."""
-        if self._is_rpc:
+        """Return statements for `scope` that call the method in `context` with an expression for each field, and set
+        `record` to its result.
+        """
+        if not self._is_rpc:
+            return "\n".join(["row = new(Payload)", self._assignments(cells), "record = context.run(method, row)"])
+        parameters = lazy_signature(self._rpc_method).parameters.values()
+        positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
+        arguments = cells  # which is faster than names
+        if positional != list(self.payload_fields):
             arguments = [f"{name}={cell}" for name, cell in zip(self.payload_fields, cells, strict=True)]
-            return f"value = rpc_method({', '.join(arguments)})"
-        return "\n".join(["row = new(Payload)", self._assignments(cells), "value = method(row)"])
+        return f"record = context.run(rpc_method, {', '.join(arguments)})"
 
     def scope(self) -> dict[str, Any]:
         scope: dict[str, Any] = {"method": self.method, "rpc_method": self._rpc_method}
@@ -157,6 +164,8 @@ class FlatFunction:
             return [self._defaults[name]] * len(records)
         cells = records.columns[records.names.index(name)]
         field = self.payload_fields[name]
+        if (decoded := records.decoded.get(name)) and type(decoded[0]) is field.cls:
+            return decoded
         classes = _classes_in(records, name)
         if UnsetType in classes:
             default = self._defaults[name]
@@ -164,7 +173,7 @@ class FlatFunction:
             return [default if cell is UNSET else next(values) for cell in cells]
         if field.is_optional:
             classes.discard(NoneType)
-        if field.cls in JSON_CLASSES and not field.choices and classes <= {field.cls}:
+        if field.cls in (*JSON_CLASSES, Decimal) and not field.choices and classes <= {field.cls}:
             return cells
         return self._decode_cells(name, cells)
 

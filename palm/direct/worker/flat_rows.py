@@ -10,37 +10,28 @@ function:
 
     def copy(self, sale: Sale) -> Sale: ...
 
-If the rows are held by column, `payload` is the index of a row, and the generated code is:
+If the rows are held by column, `_LOOP_SOURCE` runs this for each:
 
-    def generated(payload):
-        column_0, column_1, = current_columns
-        row = new(Payload)
-        row.id = column_0[payload]
-        row.day = column_1[payload]
-        value = method(row)
-        if type(value) is Result:
-            record = value
-            try:
-                field_0 = record.id
-                field_1 = record.day
-                if (
-                    (type(field_0) is field_0_class and field_0.bit_length() < 64)
-                    and (type(field_1) is field_1_class)
-                ):
-                    kept[0] = (field_0, field_1,)
-                    return KEPT
-            except AttributeError:  # a field has been deleted
-                pass
-        elif type(value) is GeneratorType and Result is not None:
-            return keep_yielded(value)
-        elif value is None:
-            kept[0] = ()
-            return KEPT
-        return encode(value)
+    row = new(Payload)
+    row.id = cell_0
+    row.day = cell_1
+    record = context.run(method, row)
+    outcome = None
+    if type(record) is Result:
+        try:
+            field_0 = record.id
+            field_1 = record.day
+            if (
+                (type(field_0) is field_0_class and field_0.bit_length() < 64)
+                and (type(field_1) is field_1_class)
+            ):
+                kept = (field_0, field_1,)
+                outcome = FLAT
+        except AttributeError:  # a field has been deleted
+            pass
 
-`Payload` and `Result` are both `Sale` here. The caller expects bytes, so the fields are left in `kept`, and `KEPT`
-stands for them. `keep_yielded` does the same for each result of a generator. A result that fails a check may still be
-valid, so it is encoded in the ordinary way, which also words any error.
+`Payload` and `Result` are both `Sale` here. `finish` does the same for each result of a generator. A result that fails
+a check may still be valid, so it is encoded in the ordinary way, which also words any error.
 
 The fields of a pydantic model are read from its `__dict__`, as pydantic reads them. It also writes them
 in that order, so a model is encoded if `model_construct` or an assignment has left them in another.
@@ -49,7 +40,9 @@ in that order, so a model is encoded if `model_construct` or an assignment has l
 from __future__ import annotations
 
 from contextlib import closing
+from contextvars import copy_context
 from functools import cached_property, lru_cache, partial
+from math import inf
 from types import GeneratorType
 from typing import Any, Callable, Generator, Iterator, Protocol, Sequence
 
@@ -76,30 +69,49 @@ from palm.runtime.user_code.runner import Runner
 MAX_YIELDED_BYTES = 1 << 20
 """The bound on a yielded result that is kept. A low one lets a row keep many without adding up their sizes."""
 
-_CALL_SOURCE = """
-def generated(payload):
-    {call}
-    if type(value) is Result:
-        record = value
+_LOOP_SOURCE = """
+def generated(rows, work, invocation, cells, outcomes):
+    set_context(work)
+    ends_at = limit.slice_ends_at
+    is_timed = ends_at != inf
+    for index, {inputs} in rows:
+        work.index = index
+        {begin}
+        context = copy_context()
         try:
-            {extractions}
-            if {order_check}{checks}:
-                kept[0] = ({values},)
-                return KEPT
-        except {missing}:  # a field has been deleted
-            pass
-    elif type(value) is GeneratorType and Result is not None:
-        return keep_yielded(value)
-    elif value is None:
-        kept[0] = ()
-        return KEPT
-    return encode(value)
+            is_interruptible = True  # see `signal_guard`
+            {call}
+            outcome = None
+            if type(record) is Result:
+                try:
+                    {extractions}
+                    if {order_check}{checks}:
+                        kept = ({values},)
+                        outcome = FLAT
+                except {missing}:  # a field has been deleted
+                    pass
+            if outcome is None:
+                kept, outcome = context.run(finish, invocation, index, record)
+            is_interruptible = False
+        except BaseException as error:
+            is_interruptible = False
+            kept, outcome = (), context.run(error_outcome, invocation, index, work.tries, error)
+        work.returned_index = index
+        cells += kept
+        outcomes.append(outcome)
+        if limit.is_slice_over or is_timed and now() > ends_at:
+            return
 """
+"""The counterpart of `Runner.run_each` for rows, which have no deadline, and are never withdrawn one by one."""
 
-_GENERATOR_SOURCE = """
-def generated(generator):
+_FINISH_SOURCE = """
+def generated(invocation, index, value):
+    if value is None:
+        return (), ()
+    if type(value) is not GeneratorType or Result is None:
+        return (), result_outcome(invocation, index, encode(value))
     cells = []
-    for record in generator:
+    for record in value:
         try:
             if type(record) is Result and len(cells) < max_cells and not is_cancelled():
                 {extractions}
@@ -110,14 +122,12 @@ def generated(generator):
         except {missing}:
             pass
         # A row's results are either all kept or all encoded, so that they stay in order.
-        return encode_rest(cells, record, generator)
-    kept[0] = cells
-    return KEPT
+        results = encode_rest(cells, record, value)
+        del record
+        return (), result_outcome(invocation, index, results)
+    return cells, FLAT * (len(cells) // width)
 """
-"""The template of `keep_yielded`."""
-
-_KEPT = bytes(bytearray(b"kept"))
-"""Stands for results whose fields have been kept. No function can return this very object."""
+"""The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
 
 
 class SliceLimit(Protocol):
@@ -175,10 +185,6 @@ class FlatLoop:
         self._limit = limit
         self._outcomes = instance.invoker.outcomes
         self._encode = _encoder_for(flat.result_hint, name)
-        self._kept: list[Sequence[Any]] = [()]
-        """Holds the fields of the last call's flat results."""
-        self._columns: list[Any] = []
-        """The columns of the rows that are running."""
 
     def start(
         self, records: Sequence[bytes | Unreadable], invocation: Invocation, cells: list[Any]
@@ -191,72 +197,61 @@ class FlatLoop:
         indexes: Sequence[int] = range(len(records))
         columns = self._flat.columns_of(records) if self._flat.takes_columns else None
         if columns is not None:
-            # The call gets a row's index. A list of all rows' objects would keep the garbage collector busy.
-            runner, payloads = self._column_runner, list[Any](indexes)
+            loop, rows = self._column_loop, zip(indexes, *columns, strict=True)
         else:
-            runner, payloads = self._record_runner, list(records)
+            payloads = list(records)
             if Unreadable in set(map(type, payloads)):
                 indexes = [index for index in indexes if type(payloads[index]) is not Unreadable]
+                payloads = [payloads[index] for index in indexes]
+            loop, rows = self._record_loop, zip(indexes, payloads, strict=True)
         work = Work(invocation.effect.batch, None, self._outcomes.now, invocation=invocation)
-        start_calls = partial(runner.run_each, invocation, work, iter(indexes), payloads)
-        return indexes, partial(self._run_slice, start_calls, columns or [], cells)
-
-    def _run_slice(
-        self, start_calls: Callable[[], Iterator[Any]], columns: list[Any], cells: list[Any], outcomes: list[Any]
-    ) -> None:
-        self._columns[:] = columns
-        limit, kept = self._limit, self._kept
-        now, ends_at = self._instance.host.now, limit.slice_ends_at
-        width = len(self._flat.result_fields) or 1
-        for outcome in start_calls():
-            if outcome is _KEPT:
-                new_cells = kept[0]
-                cells += new_cells
-                outcome = FLAT if len(new_cells) == width else FLAT * (len(new_cells) // width)
-            outcomes.append(outcome)
-            if limit.is_slice_over or now() > ends_at:
-                return
+        return indexes, partial(loop, rows, work, invocation, cells)
 
     @cached_property
-    def _column_runner(self) -> Runner:
-        columns = [f"column_{index}" for index in range(len(self._flat.payload_fields))]
-        unpacking = f"{', '.join(columns)}, = current_columns"
-        call = self._flat.call_source([f"{column}[payload]" for column in columns])
-        return self._runner_for(f"{unpacking}\n{call}")
+    def _column_loop(self) -> Callable[..., None]:
+        cells = [f"cell_{index}" for index in range(len(self._flat.payload_fields))]
+        return self._generate_loop(", ".join(cells), self._flat.call_source(cells))
 
     @cached_property
-    def _record_runner(self) -> Runner:
-        return self._runner_for("value = method(decode(payload))")
+    def _record_loop(self) -> Callable[..., None]:
+        return self._generate_loop("payload", "record = context.run(call_with, payload)")
 
-    def _runner_for(self, call: str) -> Runner:
+    def _generate_loop(self, inputs: str, call: str) -> Callable[..., None]:
+        """`inputs` are the variables for a row, and `call` has the statements that set `record` from them."""
         flat = self._flat
         instance = self._instance
         max_bytes = self._outcomes.config.max_payload_bytes
         if is_iterator_hint(flat.result_hint):
             max_bytes = min(max_bytes, MAX_YIELDED_BYTES)
         max_results = min(MAX_PARTS, MAX_RESULTS_BYTES // max_bytes)  # so many cannot exceed a limit
-        scope = flat.scope() | {
+        method, decode, begins = flat.method, flat.decode, instance.invoker.context.begins
+        options = options_of(instance.functions[self._name])
+        runner = Runner(self._outcomes, self._name, options, begins=begins, ring=instance.ring)
+        keeps_results = bool(flat.result_fields) and not self._outcomes.config.consume
+        scope = flat.scope() | runner.scope()
+        scope |= {
             "__name__": __name__,  # so that users' tracebacks omit the generated frame
+            "FLAT": FLAT,
             "GeneratorType": GeneratorType,
-            "KEPT": _KEPT,
-            "Result": flat.result_class if flat.result_fields else None,
-            "current_columns": self._columns,
-            "decode": flat.decode,
+            "Result": flat.result_class if keeps_results else None,
+            "call_with": lambda payload: method(decode(payload)),
+            "copy_context": copy_context,
             "encode": self._encode,
             "encode_rest": partial(_encode_rest, flat, self._encode),
             "field_names": list(flat.result_fields),
+            "inf": inf,
             "is_cancelled": self._limit.is_cancelled,
-            "kept": self._kept,
+            "limit": self._limit,
             "max_cells": max_results * len(flat.result_fields),
+            "now": instance.host.now,
+            "width": len(flat.result_fields),
         }
         read, missing = ("record.__dict__[{!r}]", "KeyError") if flat.result_model else ("record.{}", "AttributeError")
         in_order = "[*record.__dict__] == field_names and " if flat.result_model else ""
         generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing, order_check=in_order)
-        scope["keep_yielded"] = generate(_GENERATOR_SOURCE, flat.result_fields, scope)
-        function = generate(_CALL_SOURCE, flat.result_fields, scope, call=call)
-        options = options_of(instance.functions[self._name])
-        begins = instance.invoker.context.begins
-        return Runner(self._outcomes, self._name, options, begins=begins, ring=instance.ring, function=function)
+        scope["finish"] = generate(_FINISH_SOURCE, flat.result_fields, scope)
+        begin = "" if begins is None else "notify_begin(invocation, index)"
+        return generate(_LOOP_SOURCE, flat.result_fields, scope, inputs=inputs, begin=begin, call=call)  # type: ignore[no-any-return]  # generated
 
 
 def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[bytes]:

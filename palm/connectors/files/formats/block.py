@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence
 
 import msgspec
@@ -30,6 +30,7 @@ class ColumnRows(Sequence[bytes]):
         classes: The class of all values of each column, or None if that is not known.
         record_class: Takes the cells of a row, and returns an object that msgspec encodes as the row.
         chars: The length of the rows' text in their file.
+        decoded: For some columns of text, by name, the dates or times that decoding their JSON would give.
     """
 
     names: list[str]
@@ -37,6 +38,7 @@ class ColumnRows(Sequence[bytes]):
     classes: list[type | None]
     record_class: Callable[..., Any]
     chars: int
+    decoded: dict[str, Sequence[Any]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.columns[0])
@@ -46,9 +48,9 @@ class ColumnRows(Sequence[bytes]):
 
     def __getitem__(self, index: Any) -> Any:
         cells = [column[index] for column in self.columns]
-        return (
-            replace(self, columns=cells) if isinstance(index, slice) else msgspec.json.encode(self.record_class(*cells))
-        )
+        if isinstance(index, slice):
+            return replace(self, columns=cells, decoded={name: values[index] for name, values in self.decoded.items()})
+        return msgspec.json.encode(self.record_class(*cells))
 
 
 def record_class_for(names: Sequence[str]) -> Callable[..., Any] | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import deque
 from contextlib import suppress
-from datetime import datetime, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from itertools import chain, compress
@@ -52,10 +52,16 @@ _RFC_3339_SHAPE = re.compile(_DATE_SHAPE + rb"[T ]00:00:00(\.0+)?(Z|[-+]00:00)?"
 
 
 class Column(NamedTuple):
-    """Values that msgspec encodes as their column's type, and the class of all of them if that is known."""
+    """Values that msgspec encodes as their column's type.
+
+    Attributes:
+        cls: The class of all values, if that is known.
+        decoded: The dates or times that JSON would give for values that are text, if checking them has produced these.
+    """
 
     values: Sequence[Any]
     cls: type | None = None
+    decoded: Sequence[Any] | None = None
 
 
 class ColumnConverter:
@@ -212,8 +218,10 @@ class ColumnParser:
         return cells if nulls and not all(cells) else None
 
     def parse_with_gaps(self, cells: Sequence[str], is_filled: Sequence[object]) -> Column:
-        next_value = iter(self.parse_filled(list(compress(cells, is_filled))).values).__next__
         missing = self.parse_cell(None)
+        if self._stays_text and is_filled is cells:
+            return Column([cell or missing for cell in cells])
+        next_value = iter(self.parse_filled(list(compress(cells, is_filled))).values).__next__
         return Column([next_value() if flag else missing for flag in is_filled])
 
     def parse_filled(self, cells: Sequence[str]) -> Column:
@@ -253,9 +261,12 @@ class ColumnParser:
     def _parse_numbers(self, cells: Sequence[str]) -> Column | None:
         cls, text = self.number_class, "\n".join(cells)
         assert cls is not None, "the column has numbers"
-        if text.encode().translate(None, _HARMLESS[cls]) and _MISREAD[cls].search(text):
+        encoded = text.encode()
+        is_harmless = not encoded.translate(None, _HARMLESS[cls])
+        if not is_harmless and _MISREAD[cls].search(text):
             return None
-        if "." in text and _THREE_DECIMALS.search(text) and self._has_thousands_dot(text):
+        may_have_three_decimals = "." in text and (not is_harmless or b".000" in encoded.translate(_DIGITS_AS_ZEROS))
+        if may_have_three_decimals and _THREE_DECIMALS.search(text) and self._has_thousands_dot(text):
             return None
         numbers = _convert_all(cells, cls, strict=False)  # rejects leading zeros
         if self._is_inferred and max(max(numbers), -min(numbers)) >= EXACT_LIMITS[self._kind]:
@@ -286,13 +297,13 @@ def _parse_json(cells: Sequence[str]) -> Column | None:
 
 
 def _check_dates(cells: Sequence[str]) -> Column | None:
-    return _checked_moments(cells) if _shapes_of(cells) == {_DATE_SHAPE} else None
+    return _checked_moments(cells, date) if _shapes_of(cells) == {_DATE_SHAPE} else None
 
 
 def _parse_timestamps(cells: Sequence[str]) -> Column | None:
     shapes = _shapes_of(cells)
     if all(map(_RFC_3339_SHAPE.fullmatch, shapes)):
-        return _checked_moments(cells)
+        return _checked_moments(cells, datetime)
     if any(map(_RFC_3339_SHAPE.fullmatch, shapes)) or not all(map(_ISO_SHAPE.fullmatch, shapes)):
         return None
     if re.search("[T ]24", "".join(cells)):  # Python 3.14 takes this hour for the next day, and `CellParser` does not
@@ -306,8 +317,10 @@ def _parse_times(cells: Sequence[str]) -> Column | None:
     return Column(list(map(time.fromisoformat, cells)))
 
 
-def _checked_moments(cells: Sequence[str]) -> Column:
+def _checked_moments(cells: Sequence[str], cls: type[date]) -> Column:
     """Raise ValueError if a day or time does not exist. The cells stay text, so that a zone keeps its spelling."""
+    with suppress(ValueError):  # Python accepts a few more, such as an offset with 60 minutes
+        return Column(cells, str, _convert_all(cells, cls, strict=True))
     deque(map(datetime.fromisoformat, cells), maxlen=0)
     return Column(cells, str)
 
@@ -316,7 +329,8 @@ def _shapes_of(cells: Sequence[str]) -> set[bytes]:
     """Raises ValueError if a cell has several lines, or nanoseconds."""
     text = "\n".join(cells)
     masked = text.encode().translate(_DIGITS_AS_ZEROS)
-    shapes = masked.split(b"\n")
-    if len(shapes) != len(cells) or b".0000000" in masked and NANOSECONDS.search(text):
+    if masked.count(b"\n") != len(cells) - 1 or "." in text and b".0000000" in masked and NANOSECONDS.search(text):
         raise ValueError
-    return set(shapes)
+    first = masked[: masked.find(b"\n")]
+    are_alike = masked == (first + b"\n") * (len(cells) - 1) + first
+    return {first} if are_alike else set(masked.split(b"\n"))

@@ -264,7 +264,9 @@ class CsvRows:
                     values, classes = [column.values for column in columns], [column.cls for column in columns]
                     self.text.line_number += (count := len(values[0]))
                     self._find_header(self.text.last_line_numbers(count), cells)
-                    rows = ColumnRows(self._columns, values, classes, self._record_class, len(text))
+                    named = zip(self._columns, columns, strict=True)
+                    decoded = {name: column.decoded for name, column in named if column.decoded}
+                    rows = ColumnRows(self._columns, values, classes, self._record_class, len(text), decoded)
                     return Block(self.text.last_line_numbers(count), rows)
         lines = _lines_of(text)
         self.text.line_number += len(lines)
@@ -473,7 +475,7 @@ class CsvRows:
     def _convert_columns(self, cells: list[Any], text: str, row_texts: Callable[[], list[str]]) -> list[Column]:
         if self._spreadsheet is None and may_have_escapes(text):
             cells = [[unescaped(cell, None) if cell[:1] == "'" else cell for cell in column] for column in cells]
-        return self._converter.convert(cells, row_texts if self.decisions.quoting else list)
+        return self._converter.convert(cells, row_texts if self.decisions.quoting and '"' in text else list)
 
     def _survey(self) -> Spellings:
         """Return how the file spells numbers and dates. The first call reads the whole file."""
@@ -562,8 +564,7 @@ class CsvRows:
                 columns = [cells[index :: width + 1] for index in range(width)]
             else:
                 return []
-        has_full_column = any(all(map(str.strip, column, repeat(BLANK))) for column in columns)
-        return columns if has_full_column else []
+        return columns if any(map(_has_no_blank_cell, columns)) else []
 
     def _split_whole_lines(self, lines: list[str]) -> list[Any]:
         """Return the cells of each line, or nothing unless every line is a complete row with text."""
@@ -637,6 +638,13 @@ class CsvRows:
 
     def _unreadable(self, problem: str) -> Unreadable:
         return self.text.unreadable(self._line, "".join(self._row_lines), problem)
+
+
+def _has_no_blank_cell(cells: list[str]) -> bool:
+    # The first column usually has ids, for which this is several times as fast as stripping each.
+    if "" not in cells and not any(map("".join(cells).__contains__, BLANK)):
+        return True
+    return all(map(str.strip, cells, repeat(BLANK)))
 
 
 def _lines_of(text: str) -> list[str]:
