@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
 
@@ -54,12 +56,73 @@ def test_worker_keeps_the_line_buffering_that_its_hook_has_set(app: App, monkeyp
     stop_cleanly(running)
 
 
-def test_program_that_replaces_fork_is_advised_to_use_a_hook(app: App) -> None:
-    app.write(top="real_fork = os.fork; os.fork = lambda: real_fork()")
+def test_program_that_replaces_fork_gets_workers_without_preloading(app: App) -> None:
+    replacing = "real_fork = os.fork; os.fork = lambda: real_fork()"
+    app.write(top=replacing)
     running = app.start()
-    running.wait_for("do that with os.register_at_fork instead")
-    app.workers()
+    kill(app.workers()[0])
+    assert set(app.workers()) < set(app.imports())
+    assert running.output.count("without preloading, because") == 1 and "has replaced os.fork" in running.output
+    app.write(1)
+    assert app.restart() == ""
+    assert app.reports() == [1, 1] and not set(app.workers()) & set(app.imports())
     stop_cleanly(running)
+
+
+CONNECTING = """
+import socket
+POOL = []
+os.register_at_fork({hook}=lambda: POOL or POOL.append(socket.create_server(("127.0.0.1", 0))))
+"""
+
+
+@pytest.mark.parametrize("hook", ["before", "after_in_parent"])
+def test_template_that_a_hook_has_connected_is_replaced(app: App, hook: str) -> None:
+    app.write("[one.getsockname()[1] for one in POOL]", CONNECTING.format(hook=hook))
+    running = app.start()
+    kill(app.workers()[0])
+    first, second = app.reports()
+    assert not set(first) & set(second) and len(first) == len(second) == (hook == "before")
+    assert len(app.imports()) == 3 and "cannot be started" not in running.output
+    assert "has left a socket bound to 127.0.0.1" in running.output
+    stop_cleanly(running)
+
+
+def test_dead_worker_returns_even_if_the_next_template_is_refused(app: App) -> None:
+    running = app.start(workers=1)
+    [worker] = app.workers(1)
+    app.write(1, top="import socket; kept = socket.socket()")
+    kill(*app.imports())
+    kill(worker)
+    assert app.reports(1) == [1]
+    assert "starting a worker without preloading" in running.output
+
+
+CALLBACKS = """
+import gc
+CALLS = []
+def on_signal(*_):
+    CALLS.append("signal")
+signal.signal(signal.SIGCHLD, on_signal)
+signal.signal(signal.SIGUSR1, on_signal)
+gc.callbacks.append(lambda *_: CALLS.append("gc"))
+os.register_at_fork(before=lambda: CALLS.append("fork"), after_in_child=lambda: CALLS.append("child"))
+
+def report():
+    in_template = CALLS[CALLS.index("fork") : CALLS.index("child")]
+    CALLS.clear()
+    gc.collect()
+    return [sorted(set(in_template)), CALLS[:1], signal.getsignal(signal.SIGUSR1) is on_signal]
+"""
+
+
+def test_signal_handlers_and_gc_callbacks_run_only_in_workers(app: App) -> None:
+    app.write("report()", CALLBACKS)
+    app.start()
+    worker = app.workers()[0]
+    os.kill(*app.imports(), signal.SIGUSR1)
+    kill(worker)
+    assert app.reports() == [[["fork"], ["gc"], True]] * 2
 
 
 BUSY_THREAD = """

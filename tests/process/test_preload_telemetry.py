@@ -31,7 +31,7 @@ def exports(monkeypatch: pytest.MonkeyPatch) -> Iterator[Exports]:
 
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            # A worker's first metrics can begin with a value that the template was collecting.
+            # A worker's first metrics can begin with a value that the import has collected.
             for pid in re.findall(rb"pid=(\d+);", body)[-1:]:
                 received.setdefault((self.path.removeprefix("/v1/"), int(pid)), set()).add(self)
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
@@ -73,32 +73,76 @@ for provider in (traces, logs, metrics):
 """
 
 
-COLLECTING = """
-import threading
-TEMPLATE, has_begun = os.getpid(), threading.Event()
-def observe_slowly(_):
-    if os.getpid() == TEMPLATE:
-        has_begun.set()
-        time.sleep(600)
-    return []
-metrics.get_meter("shop").create_observable_gauge("slow", [observe_slowly])
-has_begun.wait()
-"""
-
-
-@pytest.mark.parametrize("activity", ["", COLLECTING], ids=["idle", "collecting"])
-def test_each_worker_exports_all_signals_over_its_own_connections(exports: Exports, app: App, activity: str) -> None:
+def test_each_worker_exports_all_signals_over_its_own_connections(exports: Exports, app: App) -> None:
     def wait_for_exports() -> None:
         expected = {(signal, pid) for signal in ("traces", "logs", "metrics") for pid in app.workers()}
         wait_until(lambda: expected <= set(exports), START_S, lambda: f"{exports} {running.output}")
 
-    app.write(top=SDK + activity, init="emit()")
+    app.write(top=SDK, init="emit()")
     running = app.start()
     wait_for_exports()
     kill(app.workers()[0])
     wait_for_exports()
     connections = [connection for used in list(exports.values()) for connection in list(used)]
     assert len(connections) == len(set(connections))
+
+
+OWN_CODE = """
+import threading
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+
+def note(event):
+    with open(FOLDER / "events", "a") as file:
+        print(event, os.getpid(), file=file)
+
+class Exporter(SpanExporter):
+    def export(self, spans):
+        for span in spans:
+            note(span.name)
+
+has_begun, lock = threading.Event(), threading.Lock()
+def observe(_):
+    with lock:
+        note("gauge")
+        has_begun.set()
+        time.sleep({callback_s})
+    return []
+
+metrics = MeterProvider([PeriodicExportingMetricReader(ConsoleMetricExporter(open(os.devnull, "w")), 10)])
+metrics.get_meter("shop").create_observable_gauge("orders", [observe])
+has_begun.wait()
+(traces := TracerProvider()).add_span_processor(BatchSpanProcessor(Exporter(), schedule_delay_millis=600_000))
+traces.get_tracer("shop").start_span("import").end()
+os.register_at_fork(before=lambda: note("fork"))
+"""
+
+
+def test_gauges_and_exporters_run_only_in_workers(app: App) -> None:
+    """The import ends while a callback holds a lock, and before its span is exported."""
+
+    def events() -> list[tuple[str, int]]:
+        lines = (app.folder / "events").read_text().splitlines()
+        return [(event, int(pid)) for event, pid in map(str.split, lines)]
+
+    app.write(top=OWN_CODE.format(callback_s=0.2), init="traces.force_flush()")
+    running = app.start()
+    kill(app.workers()[0])
+    expected, [template] = {("gauge", pid) for pid in app.workers()}, app.imports()
+    wait_until(lambda: expected <= set(events()), START_S, lambda: running.output)
+    since_first_fork = events()[events().index(("fork", template)) :]
+    assert {event for event, pid in since_first_fork if pid == template} == {"fork"}
+    assert [event for event, _ in events()].count("import") == 1
+
+
+@pytest.mark.long
+def test_gauge_that_hangs_gets_workers_without_preloading(app: App) -> None:
+    app.write(top=OWN_CODE.format(callback_s=600))
+    running = app.start()
+    assert set(app.workers()) < set(app.imports())
+    assert "has an OpenTelemetry callback or exporter that has not returned" in running.output
 
 
 def test_thread_and_connection_of_the_program_are_refused_despite_opentelemetry(exports: Exports, app: App) -> None:
@@ -160,17 +204,36 @@ emit()
     assert "has left" not in running.output
 
 
-def test_datagram_sockets_that_may_receive_get_a_warning(app: App, receiver: socket.socket) -> None:
+def test_each_worker_gets_the_answers_to_its_own_datagrams(app: App, receiver: socket.socket) -> None:
     top = f"""
 import socket
-unused, connected, bound = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(3))
+unused, used, connected = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(3))
+used.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+used.sendto(b"import", {receiver.getsockname()})
 connected.connect({receiver.getsockname()})
-connected.send(b"imports:1|c")
-bound.bind(("127.0.0.1", 0))
+connected.setblocking(False)
+
+def report():
+    unused.sendto(b"start", {receiver.getsockname()})
+    used.sendto(b"start", {receiver.getsockname()})
+    connected.send(b"start")
+    return [used.getsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST), os.get_blocking(connected.fileno())]
 """
-    app.write(top=top, init="connected.send(b'starts:1|c')")
+    app.write("report()", top)
     running = app.start()
-    app.workers()
-    assert [receiver.recv(100) for _ in range(3)] == [b"imports:1|c", b"starts:1|c", b"starts:1|c"]
-    for kind in ("without an address,", "connected to 127.0.0.1", "bound to 127.0.0.1"):
-        assert f"has left a socket {kind}" in running.output
+    assert app.reports() == [[1, False]] * 2
+    assert receiver.recv(100) == b"import"
+    assert len({receiver.recvfrom(100)[1] for _ in range(6)}) == 6
+    assert "has left" not in running.output
+
+
+def test_datagram_sockets_with_their_own_address_are_refused(app: App) -> None:
+    top = """
+import socket
+(bound := socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", 0))
+pair = socket.socketpair(type=socket.SOCK_DGRAM)
+"""
+    app.write(top=top)
+    running = app.start()
+    assert running.wait() == 2
+    assert "a socket bound to 127.0.0.1" in running.output and "a socket without an address" in running.output

@@ -1,6 +1,6 @@
 """The regular files that the template has open, whose positions and locks a fork would share or lose.
 
-Closing any descriptor of a file releases the process's POSIX locks on it, so nothing here opens a locked file again.
+Closing any descriptor of a file releases the process's POSIX locks on it, so a locked file is reopened with care.
 """
 
 from __future__ import annotations
@@ -9,15 +9,34 @@ import fcntl
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from struct import pack
+from typing import NamedTuple
 
 _LMDB_LOCK_MAGIC = pack("=I", 0xBEEFC0DE)
 _DUCKDB_MAGIC = b"DUCK"
 _DUCKDB_MAGIC_OFFSET = 8
+
+
+class KnownFiles(NamedTuple):
+    """The descriptors whose purpose the program's objects reveal."""
+
+    logs: Collection[int] = ()
+    """Workers must share their position in these, or they would overwrite each other's lines."""
+    named_temporary: Collection[int] = ()
+    """These are open for reading and writing, but usually complete, like a certificate."""
+
+
+class _Lock(NamedTuple):
+    kind: str
+    """The name in `/proc/locks`, such as "POSIX", "OFDLCK" or "FLOCK"."""
+    is_shared: bool
+    start: int
+    length: int
+    """The number of bytes, or 0 for the rest of the file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,17 +45,46 @@ class _Descriptor:
     path: str
     flags: int
     position: int
-    locks: frozenset[tuple[str, str]]
-    """The kind and mode of each lock, such as `("POSIX", "WRITE")` or `("FLOCK", "READ")`."""
+    locks: frozenset[_Lock]
 
     @property
     def access(self) -> int:
         return self.flags & os.O_ACCMODE
 
+    def needs_own_position(self, known: KnownFiles) -> bool:
+        is_temporary = self.fd in known.named_temporary and self.fd not in known.logs
+        return self.access == os.O_RDONLY or bool(self.flags & os.O_APPEND) or is_temporary
 
-def database_hazards() -> Iterator[str]:
-    """Describe the open databases whose locks a fork would lose, so that workers could corrupt or misread them."""
-    return filter(None, map(_database_hazard, _open_files()))
+
+def file_hazards(known: KnownFiles) -> Iterator[str]:
+    """Describe the open files that workers could corrupt or misread, despite `renew_descriptors`."""
+    mapped = Path("/proc/self/maps").read_bytes()
+    for descriptors in _open_files():
+        if database := _database_hazard(descriptors):
+            yield database
+            continue
+        is_mapped = b" %s\n" % os.fsencode(descriptors[0].path) in mapped  # a memory map needs no position
+        for one in descriptors:
+            is_reader = one.access == os.O_RDONLY
+            is_harmless = is_mapped or one.needs_own_position(known) or one.fd in known.logs
+            if any(not (lock.is_shared and is_reader) for lock in one.locks):
+                yield f"a lock on {one.path}, which cannot keep the workers apart"
+            elif is_reader and not _can_reopen(one.fd):
+                yield f"{one.path} open but no longer readable, so the workers would share their position in it"
+            elif one.access == os.O_RDWR and not is_harmless:
+                yield f"{one.path} open for reading and writing (open it only for reading, or for appending)"
+
+
+def exclusively_locked_fds() -> list[int]:
+    """Return all descriptors of the files that this process has locked against all others."""
+    return [
+        one.fd for descriptors in _open_files() if any(map(_has_own_write_lock, descriptors)) for one in descriptors
+    ]
+
+
+def _has_own_write_lock(one: _Descriptor) -> bool:
+    # An inheritable descriptor may have come with its lock, as from `flock --no-fork FILE palm run`.
+    return any(not lock.is_shared and (lock.kind == "POSIX" or not os.get_inheritable(one.fd)) for lock in one.locks)
 
 
 def _database_hazard(descriptors: list[_Descriptor]) -> str | None:
@@ -54,36 +102,18 @@ def _database_hazard(descriptors: list[_Descriptor]) -> str | None:
     return None
 
 
-def file_warnings() -> Iterator[str]:
-    """Describe each file that may behave differently in a fork, and the difference."""
-    mapped = Path("/proc/self/maps").read_bytes()
+def renew_descriptors(known: KnownFiles) -> None:
+    """Reopen the files in which each worker needs its own position and locks, so that no earlier fork shares them."""
     for descriptors in _open_files():
-        path = descriptors[0].path
-        locks = {lock for one in descriptors for lock in one.locks}
-        accesses = {one.access for one in descriptors}
-        if database := _database_hazard(descriptors):
-            yield database
-        elif ("POSIX", "WRITE") in locks:
-            yield f"a POSIX write lock on {path}, which the workers of --preload do not inherit"
-        elif locks:
-            yield f"a lock on {path}, so the workers of --preload share its descriptor and position"
-        elif os.O_RDONLY in accesses and not _can_reopen(descriptors[0].fd):
-            yield f"{path} open but no longer readable, so the workers of --preload share their position in it"
-        elif os.O_RDWR in accesses and b" %s\n" % os.fsencode(path) not in mapped:  # a memory map needs no position
-            yield f"{path} open for reading and writing, so the workers of --preload share their position in it"
-
-
-def renew_read_positions() -> None:
-    """Reopen each unlocked file that is open only for reading, so that no earlier fork shares its position."""
-    for descriptors in _open_files():
-        if any(one.locks for one in descriptors):
-            continue
-        readers = [one for one in descriptors if one.access == os.O_RDONLY]
-        with suppress(OSError):  # it is no longer readable
-            while readers:
-                duplicates = [one for one in readers if _are_duplicates(readers[0].fd, one.fd)]
+        if any(not lock.is_shared for one in descriptors for lock in one.locks):
+            continue  # a fork hook has taken it
+        pending = [one for one in descriptors if one.needs_own_position(known)]
+        pending.sort(key=lambda one: not one.locks)  # reopening another one first would release a POSIX lock
+        with suppress(OSError):  # the program has dropped the permission to open it
+            while pending:
+                duplicates = [one for one in pending if _are_duplicates(pending[0].fd, one.fd)]
                 _reopen(duplicates)
-                readers = [one for one in readers if one not in duplicates]
+                pending = [one for one in pending if one not in duplicates]
 
 
 def _reopen(duplicates: list[_Descriptor]) -> None:
@@ -92,10 +122,19 @@ def _reopen(duplicates: list[_Descriptor]) -> None:
     fresh = os.open(f"/proc/self/fd/{first.fd}", first.flags & ~os.O_NOFOLLOW)
     try:
         os.lseek(fresh, first.position, os.SEEK_SET)
+        for lock in first.locks:
+            _take_shared_lock(fresh, lock)
         for one in duplicates:
             os.dup2(fresh, one.fd, inheritable=os.get_inheritable(one.fd))
     finally:
         os.close(fresh)
+
+
+def _take_shared_lock(fd: int, lock: _Lock) -> None:
+    if lock.kind == "FLOCK":
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    else:  # a lock of the open file description keeps out the same writers as a POSIX lock, and a fork inherits it
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, lock.start, lock.length, 0))
 
 
 def _can_reopen(fd: int) -> bool:
@@ -121,10 +160,13 @@ def _open_files() -> list[list[_Descriptor]]:
     return list(files.values())
 
 
-def _locks(fd: int) -> frozenset[tuple[str, str]]:
+def _locks(fd: int) -> frozenset[_Lock]:
     # A line reads "lock: 1: POSIX ADVISORY WRITE 8031 fe:00:10864060 0 EOF".
     lines = map(str.split, Path(f"/proc/self/fdinfo/{fd}").read_text().splitlines())
-    return frozenset((words[2], words[4]) for words in lines if words[:1] == ["lock:"])
+    return frozenset(
+        _Lock(kind, mode == "READ", int(first), 0 if last == "EOF" else int(last) + 1 - int(first))
+        for _, _, kind, _, mode, *_, first, last in (words for words in lines if words[:1] == ["lock:"])
+    )
 
 
 def _is_standard_stream(fd: int) -> bool:

@@ -6,12 +6,10 @@ for a sibling. Everything here is read from the running process, and needs Linux
 
 from __future__ import annotations
 
-import gc
 import os
-import socket
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -19,8 +17,9 @@ from typing import Any
 import psutil
 
 from palm.net.client_world import EngineThread
-from palm.process.preload.files import database_hazards, file_warnings
-from palm.process.preload.sockets import datagram_warnings, socket_hazards
+from palm.process.preload.files import KnownFiles, file_hazards
+from palm.process.preload.heap import Heap
+from palm.process.preload.sockets import socket_hazards
 from palm.process.preload.telemetry import is_export_thread
 
 _GRPC = "a gRPC channel or server (after closing it, also delete it and its stubs)"
@@ -35,41 +34,18 @@ _HARMLESS_THREADS = ("jemalloc_bg_thd", "polars-ooc-clea")
 _HARMLESS_SUBPROCESSES = (".resource_tracker", "multiprocessing.forkserver")
 """Parts of the command lines of `multiprocessing`'s helpers, which outlast a pool and exit with their last user."""
 
-_SENDERS = (
-    ("logging.handlers", "SysLogHandler"),
-    ("logging.handlers", "DatagramHandler"),
-    ("statsd.client.udp", "StatsClient"),
-    ("datadog.dogstatsd.base", "DogStatsd"),
-)
-"""The modules and names of classes that never read from their datagram sockets."""
+_FILE_LOCKS = ("BaseFileLock", "ReadWriteLock", "SoftReadWriteLock")
 
 
-class Heap:
-    """The objects of this process, once the connections that the program has dropped are closed."""
-
-    def __init__(self) -> None:
-        gc.unfreeze()  # `get_objects` leaves out frozen objects
-        gc.collect()
-        self._objects = gc.get_objects()
-        self._classes = {id(kind): kind for kind in map(type, self._objects)}  # a metaclass can make a class unhashable
-
-    def instances_of(self, module: str, name: str) -> list[Any]:
-        # `isinstance` would evaluate lazy proxies, such as Django's.
-        base = getattr(sys.modules.get(module), name, ())
-        matching = {key for key, kind in self._classes.items() if issubclass(kind, base)}
-        return [found for found in self._objects if id(type(found)) in matching] if matching else []
-
-
-def fork_hazards(heap: Heap, own_fd: int) -> list[str]:
-    """Describe everything that rules out a fork, apart from the socket `own_fd`."""
+def fork_hazards(heap: Heap, known: KnownFiles, own_fds: Collection[int]) -> list[str]:
+    """Describe everything that rules out a fork, apart from the sockets `own_fds`."""
     instances_of = heap.instances_of
     if any(engine.is_running for engine in instances_of(EngineThread.__module__, EngineThread.__name__)):
         return ["a connected PALM client"]  # its threads and sockets would only obscure the cause
     hazards = []
     if any(map(_is_open, instances_of("_sqlite3", "Connection"))):
         hazards.append("an open SQLite connection")
-    if os.environ.get("PALM_PRELOAD_STRICT") == "1":  # otherwise a warning, since a program that only reads can work
-        hazards += database_hazards()
+    hazards += [*_file_locks(heap), *file_hazards(known)]
     if any(not context.closed for context in instances_of("zmq", "Context")):
         hazards.append(_ZEROMQ)
     # gRPC's threads may not have named themselves yet.
@@ -79,22 +55,34 @@ def fork_hazards(heap: Heap, own_fd: int) -> list[str]:
     pools = instances_of("concurrent.futures.process", "ProcessPoolExecutor")
     if any(getattr(pool, "_result_queue", None) is not None for pool in pools):
         hazards.append("a ProcessPoolExecutor")
-    hazards += [*_python_threads(), *_named_native_threads(), *socket_hazards(own_fd), *_subprocesses()]
+    hazards += [*_python_threads(), *_named_native_threads(), *socket_hazards(own_fds), *_subprocesses()]
     if _GRPC in hazards and heap.instances_of("opentelemetry.exporter.otlp.proto.grpc.exporter", "OTLPExporterMixin"):
         hazards.insert(0, "OpenTelemetry's gRPC exporter (set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf)")
     return list(dict.fromkeys(hazards))
 
 
-def fork_warnings(heap: Heap) -> list[str]:
-    """Describe the files and sockets that forks can use or not, depending on what the program does with them."""
-    attributes = (value for kind in _SENDERS for sender in heap.instances_of(*kind) for value in vars(sender).values())
-    sender_fds = {value.fileno() for value in attributes if issubclass(type(value), socket.socket)}
-    return list(dict.fromkeys([*file_warnings(), *datagram_warnings(sender_fds)]))
+def known_files(heap: Heap) -> KnownFiles:
+    logs = [sys.stdout, sys.stderr, *(vars(one).get("stream") for one in heap.instances_of("logging", "StreamHandler"))]
+    temporary = [closer.file for closer in heap.instances_of("tempfile", "_TemporaryFileCloser")]
+    return KnownFiles(set(_fds_of(logs)), set(_fds_of(temporary)))
 
 
 def count_unnamed_threads() -> int:
     """Count the native threads that cannot be judged: pyarrow's survive a fork, and others look the same."""
     return list(_native_thread_names()).count(_thread_name(os.getpid()))
+
+
+def _fds_of(streams: list[Any]) -> Iterator[int]:
+    for stream in streams:
+        with suppress(AttributeError, OSError, ValueError):  # it is closed, or not a file
+            yield stream.fileno()
+
+
+def _file_locks(heap: Heap) -> Iterator[str]:
+    for lock in (lock for name in _FILE_LOCKS for lock in heap.instances_of("filelock", name)):
+        # The versions that remember their process refuse to work in another. Earlier ones work unless they are held.
+        if hasattr(lock, "_creator_pid") or getattr(lock, "is_locked", False):
+            yield f"filelock's {type(lock).__name__} on {lock.lock_file}, which does not work after a fork"
 
 
 def _is_open(connection: Any) -> bool:

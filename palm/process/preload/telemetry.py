@@ -1,7 +1,8 @@
 """The export threads of OpenTelemetry's SDK, which starts them again in a fork, and what they leave in that fork.
 
-The template's threads keep exporting, so they can have a connection or hold a lock at any time. The SDK replaces
-neither. The requests of several workers would get mixed up, or a worker's export would wait forever.
+In the template, these threads must not run the program's gauge callbacks or exporters, which could open connections.
+An export that has already begun can still have a connection or hold a lock. The SDK replaces neither, so the requests
+of several workers would get mixed up, or a worker's export would wait forever.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import re
 import socket
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Collection, Iterator
 from types import FrameType, MethodType
@@ -18,11 +20,43 @@ from typing import Any
 
 _EXPORT_THREAD = re.compile(r"OtelBatch(Span|Log)(Record)?Processor|OtelPeriodicExportingMetricReader")
 
+IDLE_TIMEOUT_S = 5.0
+"""How long the template waits for a callback that is running. A supervisor waits twice as long for a fork."""
+POLL_INTERVAL_S = 0.005
+
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 
 _PACKAGES = frozenset({"opentelemetry", "requests", "urllib3", "queue", "threading"})
 _CONTAINERS = (dict, list, tuple, deque, MethodType)
 """Only these types and those of `_PACKAGES` lie between a thread and its connections. Others lead to the program's."""
+
+
+class Exports:
+    """Creating this object stops the collection of metrics in this process, and holds back the spans and logs."""
+
+    def __init__(self) -> None:
+        self._unsent: list[tuple[deque[object], list[object]]] = []
+        for thread, loop in _export_loops():
+            if hasattr(loop.__self__, "collect"):
+                _skip_collections(loop.__self__, thread)
+            for queue in (value for value in vars(loop.__self__).values() if type(value) is deque):
+                self._unsent.append((queue, list(queue)))
+                queue.clear()
+
+    def send_unsent(self) -> None:
+        """Export the spans and logs of the import from this process. Call this in only one worker."""
+        for queue, items in self._unsent:
+            queue.extend(items)
+
+
+def wait_for_idle_exports() -> bool:
+    """Wait until no export thread is running the program's code, or is about to. Returns False after a timeout."""
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
+    while not all(_is_idle(thread, loop) for thread, loop in _export_loops()):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(POLL_INTERVAL_S)
+    return True
 
 
 def is_export_thread(name: str) -> bool:
@@ -45,6 +79,34 @@ def reset_exporters() -> None:
             for value in list(getattr(found, "__dict__", {}).values()):
                 if type(value) in _LOCKS:
                     value._at_fork_reinit()
+
+
+def _export_loops() -> Iterator[tuple[threading.Thread, MethodType]]:
+    """Yield each export thread, with the method of a reader or processor that it runs."""
+    for thread in threading.enumerate():
+        if is_export_thread(thread.name) and isinstance(loop := getattr(thread, "_target", None), MethodType):
+            yield thread, loop
+
+
+def _skip_collections(reader: Any, thread: threading.Thread) -> None:
+    collect = reader.collect
+
+    def collect_elsewhere(*arguments: object, **options: object) -> None:
+        if threading.current_thread() is not thread:  # each worker has a new one
+            collect(*arguments, **options)
+
+    reader.collect = collect_elsewhere
+
+
+def _is_idle(thread: threading.Thread, loop: MethodType) -> bool:
+    """Whether the thread waits for its next round, or is in an OTLP exporter, which can take long if it must retry."""
+    modules: list[str] = []  # of the calls that the loop has made, outermost first
+    frame = sys._current_frames().get(thread.ident or 0)
+    while frame is not None and frame.f_code is not loop.__code__:
+        modules.insert(0, frame.f_globals.get("__name__", ""))
+        frame = frame.f_back
+    outside_sdk = next((name for name in modules if not name.startswith("opentelemetry.sdk.")), "")
+    return modules[:1] == ["threading"] or outside_sdk.startswith("opentelemetry.exporter.")
 
 
 def _export_variables() -> Iterator[Any]:
