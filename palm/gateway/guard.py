@@ -1,8 +1,8 @@
 """Access control for HTTP requests: the token must have the route's scope, and cross-origin requests are rejected.
 
-If no token is configured, the gateway listens only on the loopback interface. Even then, any web page in a browser on
-the same machine can still reach the gateway. Checking the `Origin` header stops cross-site request forgery, and
-checking the `Host` header stops DNS rebinding.
+If no token is configured, the gateway listens only on the loopback interface. Even then, a proxy or a web page in a
+browser on the same machine can still reach the gateway. Forwarded requests are therefore refused. Checking the `Origin`
+header stops cross-site request forgery, and checking the `Host` header stops DNS rebinding.
 """
 
 from __future__ import annotations
@@ -10,18 +10,21 @@ from __future__ import annotations
 from collections.abc import Collection
 from urllib.parse import urlsplit
 
-from aiohttp import hdrs, web
+from aiohttp import HttpVersion11, hdrs, web
 from multidict import istr
 
 from palm.core.peers.address import is_loopback
 from palm.gateway.problems import error_response
+from palm.gateway.proxies import NEEDS_TOKEN, is_proxied
 from palm.gateway.tokens import Scope, Tokens, require_scope
 
 _GRANTED = web.RequestKey("scopes", Scope)
 
 _FETCH_SITE = istr("Sec-Fetch-Site")
 
-PUBLIC_PATHS = frozenset({"/", "/healthz", "/readyz"})
+_PROBE_PATHS = frozenset({"/healthz", "/readyz"})
+
+PUBLIC_PATHS = _PROBE_PATHS | {"/"}
 """Paths that need no token. Exempting these paths is safe because they reveal nothing about the cluster. The exemption
 is needed because health probes and a browser's first request cannot send a token.
 """
@@ -47,10 +50,13 @@ class Guard:
         """Return an error response if the request comes from another origin or lacks a valid token. Return None if the
         request is accepted. Raises Forbidden if the token lacks the scope `required`.
         """
+        if not self._tokens.are_required and is_proxied(request) and request.path not in _PROBE_PATHS:
+            sign = "uses HTTP/1.0, as proxies do" if request.version < HttpVersion11 else "was forwarded by a proxy"
+            return error_response(403, f"the request {sign}, but {NEEDS_TOKEN}")
         headers = request.headers
         host = headers.get(hdrs.HOST, "")
         if host != self._accepted_host:
-            if (rejection := self._check_host(_without_default_port(host))) is not None:
+            if (rejection := self._check_host(host)) is not None:
                 return rejection
             self._accepted_host = host
         if (_FETCH_SITE in headers or hdrs.ORIGIN in headers) and _is_cross_origin(request, host, self._public_hosts):
@@ -72,11 +78,9 @@ class Guard:
             name = urlsplit(f"//{host}").hostname or ""
         except ValueError:
             return error_response(400, "the Host header is malformed")
-        if self._tokens.are_required or is_loopback(name) or host in self._public_hosts:
+        if self._tokens.are_required or is_loopback(name):
             return None
-        return error_response(
-            403, f"Host is {name!r:.200}: without a token, the gateway serves only localhost and --public-url"
-        )
+        return error_response(403, f"Host is {name!r:.200}, but {NEEDS_TOKEN}")
 
 
 def granted_scopes(request: web.Request) -> Scope:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import IO
 
-from aiohttp import HttpVersion11, web
+from aiohttp import web
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
@@ -28,14 +28,13 @@ from palm.gateway.body import CHUNK_BYTES, STALL_S, RequestBody, stalled
 from palm.gateway.elements import elements
 from palm.gateway.memory import SMALL_BYTES, Reservation
 from palm.gateway.problems import release_frames
+from palm.gateway.proxies import is_proxied
 
 SPOOL_BYTES = 1 << 30
 """The limit on the total disk space used by request bodies that are buffered in temporary files."""
 
 PAUSE_S = 2.0
 """The length of a pause in an upload after which the gateway assumes that the client may be waiting for results."""
-
-_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
 
 
 class Spooling(Enum):
@@ -57,7 +56,7 @@ def spooling_for(request: web.Request) -> Spooling:
     """
     if "duplex" in request.query:
         return Spooling.NONE if request_params.flag(request, "duplex") else Spooling.ALL
-    if request.version < HttpVersion11 or any(name in request.headers for name in _PROXY_HEADERS):
+    if is_proxied(request):
         return Spooling.ALL
     # nginx does not identify itself by default, but it sends `Connection: close`.
     if request.content_length is not None or not request.keep_alive:

@@ -32,7 +32,7 @@ from palm.tasks.counts import Backlog
 from palm.wire.client_record import ClientRecord, JobRecord
 from tests.browser.conftest import Open
 from tests.core.nodes import published
-from tests.gateway.conftest import Served, gateway
+from tests.gateway.conftest import BEARER, Served, gateway, gateway_with_token
 from tests.gateway.nginx import free_port, nginx, plain_server
 from tests.support import behind_stream
 from tests.support.cluster import Cluster, cluster
@@ -291,8 +291,9 @@ def test_page_calls_and_streams_over_the_browser_websocket(browser: Browser, ser
 @pytest.mark.long
 def test_page_behind_nginx_can_post_to_its_own_origin(browser: Browser, served: Served, tmp_path: Path) -> None:
     """With its default settings, nginx replaces the Host header, so that it no longer matches the page's Origin."""
-    port = free_port()
-    with nginx(tmp_path, plain_server(port, served.url)), browser.new_context(bypass_csp=True) as context:
+    port, url = free_port(), gateway_with_token(served.cluster, tmp_path).url
+    with nginx(tmp_path, plain_server(port, url)), browser.new_context(bypass_csp=True) as context:
+        context.set_extra_http_headers(BEARER)
         page = context.new_page()
         page.goto(f"http://127.0.0.1:{port}/healthz")
         assert page.evaluate(POST, "/call/letters.shout") == "HARBOUR"

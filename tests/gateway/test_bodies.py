@@ -7,13 +7,14 @@ import json
 import random
 import zlib
 from collections.abc import Callable
+from pathlib import Path
 
 import psutil
 import pytest
 from aiohttp import ClientSession
 
 from palm.gateway.upload import SPOOL_BYTES
-from tests.gateway.conftest import Served, gateway
+from tests.gateway.conftest import BEARER, Served, gateway_with_token
 from tests.gateway.raw_http import CHUNKED, RawPost
 from tests.gateway.test_http import ORDERED, TEXT
 from tests.gateway.test_stream import FERRY
@@ -22,6 +23,12 @@ from tests.support.aio import in_loop
 LINES = b"".join(b"%0999d\n" % random.Random(seed).randrange(10**40) for seed in range(300))
 GZIPPED = gzip.compress(LINES)
 PROXIED = "X-Forwarded-For: 192.0.2.1"
+AUTHORIZED = f"Authorization: {BEARER['Authorization']}"
+
+
+@pytest.fixture(scope="module")
+def behind_proxy(served: Served, tmp_path_factory: pytest.TempPathFactory) -> Served:
+    return gateway_with_token(served.cluster, tmp_path_factory.mktemp("token"))
 
 
 async def post(served: Served, path: str, body: bytes, headers: dict[str, str]) -> tuple[int, bytes]:
@@ -157,9 +164,11 @@ async def test_accept_weights_choose_the_response_format(served: Served, accept:
         ("/call/letters.echo", ["Transfer-Encoding: gzip, chunked"], 501),
     ],
 )
-def test_request_is_rejected_by_its_headers_alone(served: Served, path: str, headers: list[str], status: int) -> None:
+def test_request_is_rejected_by_its_headers_alone(
+    behind_proxy: Served, path: str, headers: list[str], status: int
+) -> None:
     """A client that waits for `100 Continue` is not invited to send the body."""
-    with RawPost(served.url, path, "Expect: 100-continue", *headers) as request:
+    with RawPost(behind_proxy.url, path, "Expect: 100-continue", AUTHORIZED, *headers) as request:
         assert request.socket.recv(12) == b"HTTP/1.1 %d" % status
 
 
@@ -190,9 +199,11 @@ def test_client_may_send_a_whole_job_before_it_reads(served: Served) -> None:
 
 
 @pytest.mark.parametrize(("query", "headers"), [("", []), ("?duplex=true", [PROXIED])])
-def test_client_may_wait_for_results_before_it_sends_the_rest(served: Served, query: str, headers: list[str]) -> None:
+def test_client_may_wait_for_results_before_it_sends_the_rest(
+    behind_proxy: Served, query: str, headers: list[str]
+) -> None:
     """Spooling ends when the upload pauses. Behind a proxy, the client has to ask for that."""
-    with RawPost(served.url, f"/job/letters.shout{query}", "Content-Length: 8", *headers) as job:
+    with RawPost(behind_proxy.url, f"/job/letters.shout{query}", "Content-Length: 8", AUTHORIZED, *headers) as job:
         job.socket.sendall(b"one\ntw")
         assert job.read_json_line()["text"] == "ONE"
         job.socket.sendall(b"o\n")
@@ -200,10 +211,10 @@ def test_client_may_wait_for_results_before_it_sends_the_rest(served: Served, qu
 
 
 @in_loop
-async def test_job_without_spool_space_streams_directly_or_names_the_cause(served: Served) -> None:
+async def test_job_without_spool_space_streams_directly_or_names_the_cause(served: Served, tmp_path: Path) -> None:
     """A limit on the file size stands in for a full disk. Only a proxied job depends on the spool."""
-    limited = gateway(served.cluster)
+    limited = gateway_with_token(served.cluster, tmp_path)
     psutil.Process(limited.gateway.pid).rlimit(psutil.RLIMIT_FSIZE, (100_000, 100_000))
-    assert await post(limited, "/job/letters.echo", LINES * 4, TEXT) == (200, LINES * 4)
-    status, problem = await post(limited, "/job/letters.echo", LINES * 4, {"Via": "1.1 proxy"})
+    assert await post(limited, "/job/letters.echo", LINES * 4, TEXT | BEARER) == (200, LINES * 4)
+    status, problem = await post(limited, "/job/letters.echo", LINES * 4, BEARER | {"Via": "1.1 proxy"})
     assert status == 503 and "TMPDIR" in json.loads(problem)["detail"]

@@ -5,21 +5,25 @@ from __future__ import annotations
 import ssl
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from aiohttp import ClientSession, TCPConnector
+from aiohttp import ClientSession, HttpVersion10, TCPConnector
+from grpc import StatusCode
 
 from palm.errors import BadRequest
 from palm.gateway.serve import ListenSettings
 from palm.gateway.tokens import Scope, read_token
 from tests.gateway.conftest import Served, gateway
+from tests.gateway.test_grpc import message, stub
 from tests.support.aio import in_loop
 from tests.support.cluster import cluster, palm
 from tests.support.etcd import make_certificates
 
 TOKEN = "correct-horse"
+PROXY_HEADERS = ("Forwarded", "Via", "X-Real-IP", "X-Forwarded-For", "x-forwarded-proto", "X-Forwarded-Prefix")
 
 
 @pytest.mark.parametrize(
@@ -37,8 +41,6 @@ TOKEN = "correct-horse"
         ({"Origin": "null"}, 403),
         ({"Sec-Fetch-Site": "same-origin"}, 200),
         ({"Sec-Fetch-Site": "same-origin", "Origin": "https://proxy.example"}, 200),
-        ({"Origin": "https://proxy.example", "X-Forwarded-Host": "proxy.example:443, inner.example"}, 200),
-        ({"Origin": "https://other.example", "X-Forwarded-Host": "proxy.example"}, 403),
         ({"Sec-Fetch-Site": "same-origin", "Host": "rebound.example"}, 403),
         ({"Sec-Fetch-Site": "cross-site", "Origin": "OWN"}, 403),
         ({"Sec-Fetch-Site": "cross-site"}, 403),
@@ -59,6 +61,27 @@ def test_cross_origin_requests_are_rejected(served: Served, headers: dict[str, s
     ask()
 
 
+@in_loop
+async def test_gateway_without_a_token_refuses_forwarded_requests(served: Served) -> None:
+    """The refusal says to set a token, over HTTP, WebSocket and gRPC. A load balancer's probes still pass."""
+    opened = gateway(served.cluster, "--grpc-port", "0", "--behind-proxy", "--public-url", "https://palm.example")
+    routes = [("POST", "/call/letters.echo"), ("POST", "/tasks/cancel?state=waiting")]
+    routes += [("GET", path) for path in ("/", "/task?id=a", "/stream", "/metrics", "/nowhere")]
+    async with ClientSession() as http, ClientSession(version=HttpVersion10) as old_http, stub(opened) as rpc:
+        senders = [(http, {name: "192.0.2.1"}) for name in PROXY_HEADERS] + [(old_http, {})]
+        for (session, headers), (method, path) in product([*senders, (http, {"Host": "palm.example"})], routes):
+            async with session.request(method, opened.url + path, headers=headers) as response:
+                assert response.status == 403 and "--token-file" in await response.text(), (headers, path)
+        for session, headers in senders:
+            async with session.get(f"{opened.url}/healthz", headers=headers) as response:
+                assert response.status == 200
+        for name in PROXY_HEADERS:
+            metadata = [(name.lower(), "192.0.2.1")]
+            for call in rpc.call(message(b"x", "letters.echo"), metadata=metadata), rpc.job([], metadata=metadata):
+                assert await call.code() == StatusCode.PERMISSION_DENIED and "--token-file" in await call.details()
+        assert (await rpc.call(message(b"x", "letters.echo"))).result == b"x"
+
+
 def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
     """Any Host is accepted with the right token. Probes do not need one."""
     certificates = make_certificates(tmp_path)
@@ -67,6 +90,7 @@ def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
 
     @in_loop
     async def ask(url: str) -> None:
+        proxied = {"Authorization": f"Bearer {TOKEN}", "X-Forwarded-Host": "proxy.example:443, inner.example"}
         trust = ssl.create_default_context(cafile=certificates.ca)
         async with ClientSession(connector=TCPConnector(ssl=trust)) as http:
             for request_headers, status in (
@@ -76,6 +100,8 @@ def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
                 ({"Authorization": f"Bearer {TOKEN}"}, 200),
                 ({"Authorization": f"bearer {TOKEN}", "Host": "palm.example"}, 200),
                 ({"Authorization": f"Bearer {TOKEN}", "Origin": "https://other.example"}, 403),
+                (proxied | {"Origin": "https://proxy.example"}, 200),
+                (proxied | {"Origin": "https://other.example"}, 403),
             ):
                 async with http.get(f"{url}/instances", headers=request_headers) as response:
                     assert response.status == status, request_headers

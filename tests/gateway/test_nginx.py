@@ -10,11 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
 import pytest
 from aiohttp import ClientPayloadError, ClientSession, ClientTimeout, TCPConnector
 
 from palm import AsyncClient
-from tests.gateway.conftest import Served, gateway
+from tests.gateway.conftest import BEARER, Served, gateway_with_token
 from tests.gateway.nginx import free_port, nginx, plain_server, shipped_server
 from tests.gateway.test_http import CHAT, TEXT
 from tests.gateway.test_stream import WebSocketClient
@@ -38,10 +39,12 @@ class Proxies(NamedTuple):
 
     def session(self) -> ClientSession:
         connector = TCPConnector(ssl=ssl.create_default_context(cafile=self.ca))
-        return ClientSession(connector=connector, timeout=ClientTimeout(total=60))
+        return ClientSession(connector=connector, timeout=ClientTimeout(total=60), headers=BEARER)
 
     def curl(self, kind: str, path: str, body: bytes, *options: str) -> subprocess.CompletedProcess[bytes]:
         command = [require("curl"), "-sf", "--noproxy", "*", "-m", "60", "--cacert", self.ca, *options]
+        if "-u" not in options:
+            command += ["-H", f"Authorization: {BEARER['Authorization']}"]
         return subprocess.run([*command, self.urls[kind] + path], input=body, capture_output=True)
 
 
@@ -50,12 +53,12 @@ def proxies(served: Served, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     """One nginx with a port for each configuration. The shipped one also lists a gateway that is down."""
     folder = tmp_path_factory.mktemp("nginx")
     served.cluster.serve("--functions", "answer", script=CHAT)
-    certificates = make_certificates(folder)
+    certificates, url = make_certificates(folder), gateway_with_token(served.cluster, folder).url
     ports = {kind: free_port() for kind in (*DIRECTIVES, "shipped")}
-    servers = [plain_server(ports[kind], served.url, directives) for kind, directives in DIRECTIVES.items()]
+    servers = [plain_server(ports[kind], url, directives) for kind, directives in DIRECTIVES.items()]
     with socket.socket() as down:
         down.bind(("127.0.0.1", 0))
-        gateways = [f"http://127.0.0.1:{down.getsockname()[1]}", served.url]
+        gateways = [f"http://127.0.0.1:{down.getsockname()[1]}", url]
         servers.append(shipped_server(ports["shipped"], gateways, certificates.cert, certificates.key, folder / "log"))
         urls = {kind: f"{'https' if kind == 'shipped' else 'http'}://127.0.0.1:{port}" for kind, port in ports.items()}
         with nginx(folder, *servers):
@@ -117,6 +120,14 @@ async def test_shipped_configuration_carries_websockets_and_events(proxies: Prox
             assert (await response.content.readline()).startswith(b"data: ")
 
 
+def test_gateway_without_a_token_refuses_even_a_bare_proxy_pass(served: Served, tmp_path: Path) -> None:
+    """With its default settings, nginx adds no header, and sends the gateway's own address as Host."""
+    port = free_port()
+    with nginx(tmp_path, plain_server(port, served.url)):
+        response = httpx.post(f"http://127.0.0.1:{port}/call/letters.echo", content="x", trust_env=False)
+    assert response.status_code == 403 and "--token-file" in response.json()["detail"]
+
+
 def test_shipped_configuration_does_not_log_a_misplaced_token(proxies: Proxies) -> None:
     """Neither as a query parameter nor as a user name."""
     assert proxies.curl("shipped", "/readyz?token=s3cret", b"", "-u", "s3cret:").returncode == 0
@@ -127,9 +138,9 @@ def test_shipped_configuration_does_not_log_a_misplaced_token(proxies: Proxies) 
 @in_loop
 async def test_killed_gateway_does_not_look_like_the_end_of_a_job(served: Served, tmp_path: Path) -> None:
     """By default nginx uses HTTP/1.0, in which a connection that just closes ends a response regularly."""
-    victim, port = gateway(served.cluster), free_port()
+    victim, port = gateway_with_token(served.cluster, tmp_path), free_port()
     with nginx(tmp_path, plain_server(port, victim.url)):
-        async with ClientSession() as http:
+        async with ClientSession(headers=BEARER) as http:
             async with http.post(f"http://127.0.0.1:{port}/job/letters.doze", data=b"0\n300", headers=TEXT) as response:
                 assert await response.content.readline() == b"0\n"
                 victim.gateway.kill()

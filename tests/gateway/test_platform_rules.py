@@ -17,7 +17,7 @@ import grpc
 import pytest
 from aiohttp import ClientSession
 
-from tests.gateway.conftest import Served, gateway
+from tests.gateway.conftest import BEARER, Served, gateway, gateway_with_token
 from tests.gateway.test_drain import terminate
 from tests.gateway.test_grpc import address, message, stub
 from tests.support.aio import in_loop
@@ -191,12 +191,13 @@ def test_replaced_token_and_certificate_are_followed_and_broken_ones_are_not(ser
         grpc.channel_ready_future(channel).result(30)
 
 
-@pytest.mark.parametrize(("prefix", "header"), [("", ""), ("/palm", "/palm/"), ("/palm", ""), ("/palm", "//evil")])
-def test_openapi_document_leads_to_the_prefix_of_its_proxy(served: Served, prefix: str, header: str) -> None:
-    request = urllib.request.Request(f"{served.url}/openapi.json", headers={"X-Forwarded-Prefix": header})
-    with urllib.request.urlopen(request, timeout=30) as response:
-        [server] = json.load(response)["servers"]
-    assert urljoin(f"https://shop{prefix}/openapi.json", server["url"]).rstrip("/") == f"https://shop{prefix}"
+def test_openapi_document_leads_to_the_prefix_of_its_proxy(served: Served, tmp_path: Path) -> None:
+    url = gateway_with_token(served.cluster, tmp_path).url
+    for prefix, header in ("", ""), ("/palm", "/palm/"), ("/palm", ""), ("/palm", "//evil"):
+        request = urllib.request.Request(f"{url}/openapi.json", headers=BEARER | {"X-Forwarded-Prefix": header})
+        with urllib.request.urlopen(request, timeout=30) as response:
+            [server] = json.load(response)["servers"]
+        assert urljoin(f"https://shop{prefix}/openapi.json", server["url"]).rstrip("/") == f"https://shop{prefix}"
 
 
 def pod_gateway(made, tmp_path: Path) -> Served:
