@@ -12,12 +12,14 @@ from typing import Any
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler
 
+from palm.errors import PalmError
 from palm.gateway.body import defer_continue
 from palm.gateway.calls import CallRoutes, CallSettings
+from palm.gateway.concealment import error_for
 from palm.gateway.dead_letters import DeadLetterRoutes
 from palm.gateway.drain import SHUTDOWN_ERRORS_S, Drain
 from palm.gateway.function_schemas import function_schemas
-from palm.gateway.guard import PUBLIC_PATHS, Guard
+from palm.gateway.guard import PUBLIC_PATHS, Guard, granted_scopes
 from palm.gateway.journal_watch import JournalWatch
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.monitoring import Monitoring
@@ -124,6 +126,8 @@ class Gateway:
                 response = await handler(request)
         except ConnectionError:
             raise  # the client has disconnected
+        except PalmError as error:
+            response = problem_response(request, error_for(granted_scopes(request), error))
         except Exception as error:  # every error becomes a response
             response = problem_response(request, error)
         finally:

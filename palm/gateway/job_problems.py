@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Literal, NamedTuple, Sequence
 
-from palm.errors import NoSuchJob
+from palm.errors import NoSuchJob, PalmError
 from palm.named_jobs.job_records import value_sql
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.stored_records import NO_TOTAL_PUBLISHED, DirectRecord, RecordKind
@@ -30,7 +30,7 @@ class JobProblem(NamedTuple):
     job: JobInfo
     condition: Condition
     can_retry: bool = False
-    errors: Sequence[str] = ()
+    errors: Sequence[PalmError] = ()
 
 
 def count_failures(job: JobInfo) -> int:
@@ -87,11 +87,11 @@ def _version_of(job: JobInfo) -> object:
     return job.token, job.updated_at, count_failures(job)
 
 
-def _first_errors(jobs: NamedJobs, job: JobInfo) -> list[str]:
+def _first_errors(jobs: NamedJobs, job: JobInfo) -> list[PalmError]:
     if not count_failures(job):
         return []
     try:
         failures = list(islice(jobs.failures(job.name), MAX_SAMPLED_FAILURES))
     except NoSuchJob:
         return []
-    return list(dict.fromkeys(str(outcome.error) for outcome in failures))
+    return [outcome.error for outcome in failures if outcome.error is not None]

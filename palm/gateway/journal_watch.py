@@ -109,7 +109,7 @@ class JournalView(NamedTuple):
             "tasks": list(map(_task, self.latest)),
             "failed_tasks": list(map(_task, self.failed)),
             "task_errors": [
-                group._replace(error=group.error[:MAX_ERROR_LENGTH])._asdict()
+                group._replace(error=group.error[:MAX_ERROR_LENGTH]).as_dict()
                 for group in self.error_groups[:MAX_TASKS]
             ],
             "task_error_count": len(self.error_groups),

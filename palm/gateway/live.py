@@ -10,12 +10,13 @@ from typing import Any, Sequence
 
 from aiohttp import hdrs, web
 
-from palm.errors import JournalError, PalmError
+from palm.errors import JournalError, PalmError, RegistryError
 from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers
+from palm.gateway.concealment import HIDDEN, journal_for, observation_for
 from palm.gateway.guard import granted_scopes
 from palm.gateway.journal_watch import JournalView, JournalWatch
-from palm.gateway.redaction import is_viewer, redact
+from palm.gateway.redaction import redact
 from palm.gateway.route_graph import route_graph
 from palm.gateway.tokens import Scope, Tokens
 from palm.gateway.watch import ClusterWatch
@@ -47,9 +48,9 @@ class DashboardEvents:
         self._journal = journal
         self._namespace = namespace
         self._observation: Observation | None = None
-        self._snapshot: dict[str, Any] = {}
-        self._events: dict[bool, bytes] = {}
-        """The encoded snapshot, by whether it is redacted."""
+        self._journal_view = JournalView()
+        self._events: dict[Scope, bytes] = {}
+        """The encoded snapshot, by the scopes of its readers."""
         self._reading_letters: asyncio.Task[None] | None = None
         self._letters_version: object = None
         self._letters: list[StoredDeadLetter] = []
@@ -66,26 +67,28 @@ class DashboardEvents:
         while request.method != "HEAD" and not self.is_stopping:
             if self._tokens.scopes_of(request.headers.get(hdrs.AUTHORIZATION, "")) != granted_scopes(request):
                 break
-            await response.write(await self._next_event(is_viewer(request)))
+            await response.write(await self._next_event(granted_scopes(request)))
             await asyncio.sleep(EVENT_INTERVAL_S)
         return response
 
-    async def _next_event(self, is_redacted: bool) -> bytes:
+    async def _next_event(self, scopes: Scope) -> bytes:
         try:
             observation = await self._watch.observe()
             if observation is not self._observation:
                 journal = (await self._journal.view())._replace(command_options=self._store.command_options)
                 if not journal.error:  # reading from a failing database would delay the page
                     await self._refresh_letters()
-                data = snapshot(observation, self._watch.totals, self._letters, journal) | {
-                    "namespace": self._namespace
-                }
-                self._observation, self._snapshot, self._events = observation, data, {}
-            if is_redacted not in self._events:
-                self._events[is_redacted] = _event(redact(self._snapshot) if is_redacted else self._snapshot)
-            return self._events[is_redacted]
+                self._observation, self._journal_view, self._events = observation, journal, {}
+            if scopes not in self._events:
+                visible, journal = observation_for(scopes, observation), journal_for(scopes, self._journal_view)
+                data = snapshot(visible, self._watch.totals, self._letters, journal) | {"namespace": self._namespace}
+                self._events[scopes] = _event(data if Scope.OPERATE in scopes else redact(data))
+            return self._events[scopes]
         except PalmError as error:
-            return _event({"error": str(error)})
+            is_shown = Scope.OPERATE in scopes or isinstance(
+                error, RegistryError
+            )  # the others name the dead letters' file
+            return _event({"error": str(error) if is_shown else f"{type(error).__name__}: {HIDDEN}"})
 
     async def _refresh_letters(self) -> None:
         if self._reading_letters is not None and not self._reading_letters.done():

@@ -49,6 +49,8 @@ _SCHEMAS = {
             "definite": {"type": "boolean", "description": "If false, the function may have run"},
             "kind": _STRING | {"description": "For HandlerFailed: the name of the class that the function raised"},
             "text": _STRING | {"description": "For HandlerFailed: the message of that exception"},
+            "message_id": _STRING
+            | {"description": "For HandlerFailed, if the token may not see that message: the id to find it in the log"},
             "details": {
                 "description": "Present only if the function raised an ApplicationError, which has chosen the 4xx "
                 "status: that error's data, or null"

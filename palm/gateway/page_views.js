@@ -94,7 +94,7 @@ function errorsView({errors, error_count: total}) {
   return errors.length && [heading("Errors", "the latest of each function"),
     h("div", visibleRows("errors", errors).map(error => h("details", {"data-key": functionName(error)},
       h("summary", h("time", `${duration(error.ago_s)} ago`), h("b", functionName(error)), ` ${error.text}`),
-      h("pre", error.traceback || "There is no traceback for this error.")))),
+      h("pre", error.traceback || (view.mayOperate ? "There is no traceback for this error." : "Only operators may see the traceback."))))),
     showAll("errors", errors, {total})];
 }
 

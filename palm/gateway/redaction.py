@@ -1,6 +1,7 @@
 """Hides the values that error texts quote from clients that have only the read token.
 
-Errors quote keys, cells and results to help the owner of the data, and stored ones may quote whole payloads.
+Errors quote keys, cells and results to help the owner of the data, and stored ones may quote whole payloads. This
+concerns application errors and PALM's own, because `palm.gateway.concealment` has removed the texts of the others.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from aiohttp import web
 from palm.gateway.guard import granted_scopes
 from palm.gateway.tokens import Scope
 
-_ERROR_FIELDS = frozenset({"error", "journal_error", "detail", "text", "traceback", "evidence", "cause"})
+_ERROR_FIELDS = frozenset({"error", "journal_error", "detail", "text", "evidence", "cause"})
 
 MAX_PROGRESS_DEPTH = 16
 
-_NAMED = "function|server|class|argument|parameter|column|field|table|topic|task|job|middleware|File|store[ ]of"
+_NAMED = "function|server|class|argument|parameter|column|field|table|topic|task|job|middleware|store[ ]of"
 
 _QUOTED = re.compile(
     rf"""
@@ -31,14 +32,9 @@ _QUOTED = re.compile(
 )
 
 
-def is_viewer(request: web.Request) -> bool:
-    """Whether the request's token may not see payloads."""
-    return granted_scopes(request) == Scope.READ
-
-
 def visible_to(request: web.Request, value: Any) -> Any:
     """Return a JSON value as the request's token may see it."""
-    return redact(value) if is_viewer(request) else value
+    return redact(value) if granted_scopes(request) == Scope.READ else value
 
 
 def redact(value: Any, field: str = "") -> Any:

@@ -15,6 +15,7 @@ from aiohttp import WSCloseCode, WSMsgType, web
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
+from palm.gateway.concealment import error_for
 from palm.gateway.guard import granted_scopes
 from palm.gateway.headers import TRACE_HEADERS, HeaderItems
 from palm.gateway.live_share import LiveShare
@@ -190,7 +191,7 @@ class Connection:
                     final_message = wire.encode_end(number, None)
             except PalmError as error:
                 release_frames(error)
-                final_message = wire.encode_end(number, error)
+                final_message = wire.encode_end(number, error_for(self._scopes, error))
             except Exception:  # a bug in the gateway: the details are for the log only
                 log.exception("a job or call on a WebSocket failed")
                 final_message = wire.encode_end(number, PalmError(INTERNAL_ERROR))
@@ -246,7 +247,7 @@ class Connection:
     async def _run_job(self, number: int, begin: wire.Begin, reservation: Reservation) -> None:
         job = self._jobs[number] = await self._client.start_job(number, begin, self._outgoing.put_nowait, reservation)
         try:
-            await job.run()
+            await job.run(partial(error_for, self._scopes))
         finally:
             del self._jobs[number]
             job.stop()

@@ -17,6 +17,7 @@ from palm.core.route import Stage, parse_route, parse_stage
 from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
+from palm.gateway.concealment import task_for
 from palm.gateway.drain import Drain
 from palm.gateway.guard import granted_scopes
 from palm.gateway.memory import MemoryBudget
@@ -141,12 +142,13 @@ class TaskRoutes:
         else:
             with suppress(NoSuchTask):
                 tasks = [await self._client.task(request.query["id"]).info()]
-        return web.json_response(visible_to(request, list(map(as_dict, tasks))))
+        scopes = granted_scopes(request)
+        return web.json_response(visible_to(request, [as_dict(task_for(scopes, info)) for info in tasks]))
 
     @query_parameters("id")
     async def _page(self, request: web.Request) -> web.Response:
-        id, may_see_data = check_id(request.query.get("id", "")), Scope.OPERATE in granted_scopes(request)
-        page = await self._client.use_tasks(lambda table: _read_page(table, id, may_see_data))
+        id, scopes = check_id(request.query.get("id", "")), granted_scopes(request)
+        page = await self._client.use_tasks(lambda table: _read_page(table, id, scopes))
         return web.json_response(visible_to(request, page))
 
     @query_parameters("target")
@@ -172,7 +174,9 @@ class TaskRoutes:
         info, results = await self._wait(request)
         status = as_dict(info) | {"url": _url(request, info.id)}
         if info.finished_at is None:
-            status["detail"] = await self._client.use_tasks(lambda table: explanations.explain(table, info))
+            status["detail"] = await self._client.use_tasks(
+                lambda table: _explain(table, info, granted_scopes(request))
+            )
         elif info.error is None and sum(map(len, results)) <= MAX_INLINE_BYTES:
             status["results"] = list(map(as_json, results))
         elif info.error is None:
@@ -196,7 +200,7 @@ class TaskRoutes:
         task = self._client.task(info.id)
         if not (await task.cancel() or info.is_cancelled):
             raise RequestRejected(HTTPStatus.CONFLICT, f"task {info.id!r} has already finished")
-        return web.json_response(as_dict(await task.info()))
+        return web.json_response(as_dict(task_for(granted_scopes(request), await task.info())))
 
     @query_parameters("resume", "safe")
     async def _replay(self, request: web.Request) -> web.Response:
@@ -315,7 +319,7 @@ class TaskRoutes:
             with self._drain.interruptible(), suppress(WaitTimeout):
                 await self._client.wait_for_task(id, wait_s)
         stored = await self._client.use_tasks(lambda table: table.read(id))
-        return stored.info, stored.results
+        return task_for(granted_scopes(request), stored.info), stored.results
 
 
 def as_dict(info: TaskInfo) -> dict[str, Any]:
@@ -325,22 +329,26 @@ def as_dict(info: TaskInfo) -> dict[str, Any]:
     return info.as_dict(details)
 
 
-def _read_page(table: TaskTable, id: str, with_data: bool) -> dict[str, Any]:
-    """Return what the dashboard shows of one task. `with_data` adds the start of its payload and results."""
+def _read_page(table: TaskTable, id: str, scopes: Scope) -> dict[str, Any]:
+    """Return what the dashboard shows of one task. An operator also gets the start of its payload and results."""
     stored = table.read(id)
-    info = stored.info
+    info = task_for(scopes, stored.info)
     page = as_dict(info) | {"is_cancelled": info.is_cancelled}
     if info.finished_at is None:
-        page["detail"] = explanations.explain(table, info)
+        page["detail"] = _explain(table, info, scopes)
     if info.state == "running" and stored.dispatcher:
         page["worker"] = workers.worker_names(table).get(stored.dispatcher, stored.dispatcher)
     if isinstance(info.error, DependencyFailed):
         page["failed_parent"] = info.error.task_id
-    if with_data:
+    if Scope.OPERATE in scopes:
         page["payload"] = _preview(table.payload(id))
         page["result"] = _preview(b"\n".join(stored.results))
         page["traceback"] = getattr(info.error, "remote_traceback", "")
     return page
+
+
+def _explain(table: TaskTable, info: TaskInfo, scopes: Scope) -> str:
+    return explanations.explain(table, info, names_journal=Scope.OPERATE in scopes)
 
 
 def _preview(data: bytes) -> str:

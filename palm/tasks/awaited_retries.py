@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Sequence
 from palm.ports.journal import Statement
 from palm.tasks.counts import Backlog
 from palm.tasks.queries import Queries, query, together
-from palm.tasks.records import TaskTry, decode_tries, error_summary, parse_queue
+from palm.tasks.records import TaskTry, decode_tries, error_summary, parse_queue, unexpected_kind
 from palm.tasks.states import HAS_FAILED_TRY
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import TaskTransaction
@@ -48,6 +48,10 @@ class AwaitedRetries(NamedTuple):
     error: str
     latest: str
     is_problem: bool
+    unexpected_kind: str = ""
+
+    def as_dict(self) -> dict[str, Any]:
+        return {name: value for name, value in self._asdict().items() if name != "unexpected_kind"}
 
     @property
     def summary(self) -> str:
@@ -95,8 +99,12 @@ def awaited_retries(table: TaskTable, backlogs: Sequence[Backlog]) -> list[Await
         repeated_at = max((last.at for _, count, last in tries if count >= REPEATED_TRIES), default=-inf)
         is_problem = len(tasks) >= MANY_TASKS or repeated_at > succeeded_at.get(function, -inf)
         assert latest.error is not None, "the history has only the tries that failed"
-        error = error_summary(id, latest.error)
-        found.append(AwaitedRetries(server, function, len(tasks), server not in partly_read, error, id, is_problem))
+        error, is_exact, kind = (
+            error_summary(id, latest.error),
+            server not in partly_read,
+            unexpected_kind(latest.error),
+        )
+        found.append(AwaitedRetries(server, function, len(tasks), is_exact, error, id, is_problem, kind))
     return sorted(found, key=lambda retries: (-retries.tasks, retries.function))
 
 
@@ -106,7 +114,7 @@ def retry_fields(backlog: Backlog, all_retries: Sequence[AwaitedRetries]) -> dic
     return {
         "retrying": sum(retries.tasks for retries in own),
         "is_retrying_exact": _is_read_whole(backlog),
-        "retries": [retries._asdict() for retries in own],
+        "retries": [retries.as_dict() for retries in own],
     }
 
 

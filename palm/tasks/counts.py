@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import NamedTuple, Sequence
+from typing import Any, NamedTuple, Sequence
 
 from palm.errors import JournalError
 from palm.ports.journal import Row, Transaction, journal_timeout
@@ -18,6 +18,7 @@ from palm.tasks.records import (
     decode_error,
     error_summary,
     parse_queue,
+    unexpected_kind,
 )
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S, HEARTBEAT_TIMEOUT_S
 from palm.tasks.startable import startable_tasks
@@ -68,6 +69,10 @@ class ErrorGroup(NamedTuple):
     tasks: int
     latest: str
     stage: str = ""
+    unexpected_kind: str = ""
+
+    def as_dict(self) -> dict[str, Any]:
+        return {name: value for name, value in self._asdict().items() if name != "unexpected_kind"}
 
 
 def backlogs(table: TaskTable) -> list[Backlog]:
@@ -193,6 +198,6 @@ def error_groups(table: TaskTable, server: str | None = None, function: str = ""
         route, summary = name or queue.text, error_summary(id, error)
         stage = name or str(current_stage(queue.route, position, error))
         key = route, stage, summary
-        group = groups.get(key) or ErrorGroup(route, summary, 0, id, stage)
+        group = groups.get(key) or ErrorGroup(route, summary, 0, id, stage, unexpected_kind(error))
         groups[key] = group._replace(tasks=group.tasks + 1)
     return sorted(groups.values(), key=lambda group: -group.tasks)

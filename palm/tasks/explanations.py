@@ -58,11 +58,11 @@ class Holder(NamedTuple):
         )
 
 
-def explain(table: TaskTable, info: TaskInfo) -> str:
-    """Explain why an unfinished task has no result yet."""
+def explain(table: TaskTable, info: TaskInfo, *, names_journal: bool = True) -> str:
+    """Explain why an unfinished task has no result yet. `names_journal` allows the text to have the journal's URL."""
     [server], now = table.look_up(info.id, "server"), time.time()
     if not has_dispatcher(table, server):
-        return no_dispatcher_message(table, server)
+        return no_dispatcher_message(table, server, names_journal=names_journal)
     if info.due_at is not None and info.due_at > now:
         wait = duration_text(round(info.due_at - now))
         if info.tries:
@@ -126,10 +126,10 @@ def _why_unclaimed(table: TaskTable, info: TaskInfo, lane: Lane) -> str:
     return missing_functions(table, server_of(info)).get(info.route, "")
 
 
-def no_dispatcher_message(table: TaskTable, server: str) -> str:
+def no_dispatcher_message(table: TaskTable, server: str, *, names_journal: bool = True) -> str:
     if re.match(r"django($|[-_])", server):
         return f"no dispatcher is running for server {server!r}: start one with `manage.py palm_worker`"
-    command = palm_command("run FILE", table.namespace, journal=table.journal.url)
+    command = palm_command("run FILE", table.namespace, journal=table.journal.url if names_journal else "URL")
     return f"no dispatcher is running for server {server!r}: check the name, or start the server with `{command}`"
 
 

@@ -237,6 +237,11 @@ def error_summary(id: str, error: PalmError) -> str:
     return format_exception_line(type(error).__name__, str(error).replace(f"task {id!r}", "the task", 1))
 
 
+def unexpected_kind(error: PalmError) -> str:
+    """Return the class of a function's exception, or "" for an application error or one of PALM's own."""
+    return error.kind if isinstance(error, HandlerFailed) and not isinstance(error, ApplicationError) else ""
+
+
 def _error_from(fields: dict[str, Any]) -> PalmError:
     return rebuild_error(fields.pop("error"), fields.pop("detail"), fields)
 

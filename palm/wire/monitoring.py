@@ -66,6 +66,8 @@ class FunctionDetails(Struct, omit_defaults=True):
     """How many runs have failed with each kind of error, including those that were retried. It is empty without that
     permission.
     """
+    error_kind: str = ""
+    """The class of the most recent error. It is empty without that permission."""
 
 
 class RelayedReport(Struct):

@@ -20,7 +20,7 @@ from tests.support.cluster import cluster
         ("code: Field required [input_value={'pin': 1234}, input_type=dict]", "code: Field required [input_value=…"),
         ("DETAIL: Key (email)=(ann@x) already exists.", "DETAIL: Key (email)=(…"),
         ("the result {'pin': 1234} is not a row", "the result …"),
-        ("File \"shop.py\", line 3\nKeyError: 'ann'", 'File "shop.py", line 3\nKeyError: …'),
+        ("KeyError: 'ann'", "KeyError: …"),
     ],
 )
 def test_values_are_hidden_and_names_are_kept(text: str, expected: str) -> None:
@@ -33,7 +33,7 @@ def test_only_the_read_token_gets_redacted_errors(tmp_path: Path) -> None:
         "import palm\n"
         "class Users(palm.RegisteredServer):\n"
         "    def find(self, name: str) -> str:\n"
-        "        return {}[name]\n"
+        "        raise palm.ApplicationError(f'no user {name!r}')\n"
         "palm.run_server(Users, 'users')\n"
     )
     with cluster() as made:
@@ -48,6 +48,6 @@ def test_only_the_read_token_gets_redacted_errors(tmp_path: Path) -> None:
             for token in "operator", "read":
                 http.headers["Authorization"] = f"Bearer {token}"
                 with http.stream("GET", "/events") as events:
-                    event = next(line for line in islice(events.iter_lines(), 100) if "KeyError" in line)
+                    event = next(line for line in islice(events.iter_lines(), 100) if "no user" in line)
                 assert ("hunter2" in event) == ("hunter2" in http.get("/tasks").text) == (token == "operator")
             assert all("hunter2" not in http.get(path).text for path in ("/instances", "/jobs", "/hour", "/metrics"))

@@ -14,7 +14,7 @@ from typing import Any, Sequence
 from palm.core.effect import ResultKey
 from palm.core.message import Payload, Status, results_bytes
 from palm.core.route import Route
-from palm.errors import MessageFailed, PalmError
+from palm.errors import HandlerFailed, MessageFailed, PalmError
 from palm.messaging.message_errors import error_of
 from palm.messaging.payloads import ResultDecoder
 
@@ -56,6 +56,13 @@ def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
     return endings
 
 
+def set_message_ids(endings: Sequence[Ending], job_id: str) -> None:
+    """Give each `HandlerFailed` its function's `self.message.id`, or the job's id if it belongs to no one message."""
+    for ending in endings:
+        if isinstance(ending, HandlerFailed):
+            ending._message_id = job_id if ending.sequence is None else f"{job_id}/{ending.sequence}"
+
+
 def totals_of(chunk: Chunk) -> tuple[int, int, int]:
     """Return the number of outcomes, how many are successful, and the size of their results."""
     sequences, payloads, statuses = chunk
@@ -93,6 +100,8 @@ class ResultBuffer:
         """Whether the batch that the caller is reading holds the results of a reduction."""
         self.on_live_taken: Callable[[tuple[bytes, ...]], None] | None = None
         """Called with the results of a live stream, when the caller begins to read them."""
+        self.job_id = ""
+        """The job's id in the cluster, once it is open."""
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
@@ -259,6 +268,8 @@ class ResultBuffer:
                 self._update_counts()  # a message without results is consumed at once
                 return
         self._sequences, self._values = chunk[0], endings_of(chunk, self._route)
+        if statuses is not None:
+            set_message_ids(self._values, self.job_id)
 
     def _update_counts(self) -> None:
         """Add the outcomes read from the current batch to the totals."""

@@ -195,6 +195,7 @@ class JobRunner:
         """Open the job in the engine. Runs on the I/O thread."""
         self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
         self.number = engine.new_number()
+        self.buffer.job_id = f"{engine.node.peer}/{self.number}"
         if self._length is not None:
             engine.tally.totals[self.number] = self._length
         if self.origin is not None:

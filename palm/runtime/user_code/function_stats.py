@@ -69,6 +69,11 @@ class FunctionStats:
         """The traceback of the last error, or "" if there is none."""
         return "" if self._error is None else self._error[0].remote_traceback
 
+    @property
+    def error_kind(self) -> str:
+        """The class of the last error, or "" if there is none."""
+        return "" if self._error is None else self._error[0].kind
+
     def record_ends(
         self, payloads: Sequence[Payload], statuses: Sequence[int] | None, latency_ns: int, now: int
     ) -> None:
