@@ -77,6 +77,16 @@ def test_script_and_palm_run_start_the_same_server() -> None:
         assert first.peer != second.peer
 
 
+@pytest.mark.parametrize("options", [(), ("--workers", "2")])
+def test_startup_lists_the_functions_but_no_helper(options: tuple[str, ...], tmp_path: Path) -> None:
+    """A public method is a function without a decorator, so its author must be able to notice that."""
+    methods = "\n @palm.rpc\n def order(self): pass\n def charge(self, card): pass\n def _refund(self, card): pass\n"
+    (tmp_path / "shop.py").write_text(CLASS + methods)
+    with cluster() as real_cluster:
+        output = real_cluster.start("run", str(tmp_path / "shop.py"), *options).wait_for("serves at")
+    assert "(order, charge) serves at" in output and "_refund" not in output
+
+
 ITSELF = """\
 import json, os, pickle, sys
 from dataclasses import dataclass

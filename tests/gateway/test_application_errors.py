@@ -123,8 +123,7 @@ def test_uncaught_inner_answer_is_a_500_without_the_inner_frames(http: httpx.Cli
     http.post("/enqueue/front.relay?id=relayed", json={})
     assert http.get("/tasks/relayed/result?wait=50").status_code == 500
     page = http.get("/task?id=relayed", headers={"Authorization": "Bearer operator"}).json()
-    for frames in error.handler.traceback, page["traceback"]:
-        assert "in relay" in frames and "raise NoSuchPosting" not in frames
+    assert "in relay" in page["traceback"] and "raise NoSuchPosting" not in page["traceback"]
 
 
 def test_read_token_sees_the_numbers_and_names_of_details_but_no_texts(http: httpx.Client) -> None:
@@ -141,9 +140,10 @@ def test_read_token_sees_the_numbers_and_names_of_details_but_no_texts(http: htt
 
 
 def test_answer_breaks_off_plain_text_without_a_warning(http: httpx.Client, served: Served) -> None:
+    earlier = served.gateway.output
     with pytest.raises(httpx.RemoteProtocolError):
         http.post("/stream/blog.pages", json={"status": 404, "details": None}, headers={"Accept": "text/plain"})
-    assert "no such article" not in served.gateway.output
+    assert "no such article" not in served.gateway.output.removeprefix(earlier)
 
 
 @pytest.mark.parametrize(

@@ -129,6 +129,7 @@ def test_third_stage_starts_with_its_own_input():
 def test_written_test_needs_no_fakes_for_later_stages():
     fail(["billing.tax", "billing.notify"], {"country": "PT"}, "first")
     reproduce("--task first servers.py --write-test test_it.py")
+    assert os.stat("test_it.py").st_mode & 0o007 == 0  # it holds a payload from production
     assert_fix_turns_test_green("KeyError", '{"ES": 21}', '{"ES": 21, "PT": 23}')
 
 

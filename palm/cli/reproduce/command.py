@@ -21,6 +21,7 @@ from palm.errors import BadRequest, PalmError
 from palm.journal.urls import open_journal
 from palm.messaging.dead_letters.file_store import DeadLetterStore, default_folder
 from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
+from palm.private_files import private_opener
 from palm.tasks.requests import check_id
 from palm.tasks.table import TaskTable, is_missing
 from palm.testing.reproduction.child_process import ChildOutcome, run_isolated
@@ -150,7 +151,7 @@ def _write_test(args: argparse.Namespace, project: Project, message: Message, fo
         in_test = run_isolated(project, written, is_quiet=True).failure
     misses_bug = found is not None and in_test is None
     args.write_test.parent.mkdir(parents=True, exist_ok=True)
-    with args.write_test.open("x") as file:
+    with open(args.write_test, "x", opener=private_opener) as file:
         file.write(source_of_test(project, written, args.write_test, omitted if misses_bug else ()))
     print_text(f"\nwrote {args.write_test}. It holds the payload, so check it for private data before you commit it.")
     if omitted:
