@@ -85,7 +85,7 @@ class Guard:
 
 def granted_scopes(request: web.Request) -> Scope:
     """Return the scopes of the request's token."""
-    return request.get(_GRANTED, Scope.NONE)
+    return request[_GRANTED]
 
 
 def _is_cross_origin(request: web.Request, host: str, public_hosts: set[str]) -> bool:
