@@ -375,6 +375,16 @@ def test_secure_gateway_needs_a_trusted_certificate_and_the_token(
     assert callers.run(url, "calls", "letters.echo", lines=["x"], token="right") == ["0 x"]
 
 
+def test_call_token_gets_the_class_of_an_exception_and_the_message_id(
+    served: Cluster, callers: CallerProcess, tmp_path: Path
+) -> None:
+    (tmp_path / "token").write_text("right")
+    url = gateway(served, "--call-token-file", str(tmp_path / "token")).url
+    [failed] = callers.run(url, "calls", "letters.odd", lines=["hunter2"], token="right")
+    assert failed.startswith("0 HandlerFailed") and "ValueError" in failed and "for message " in failed
+    assert "hunter2" not in failed and ".py" not in failed
+
+
 def test_every_gateway_error_has_a_java_class_of_the_same_name(classes: str) -> None:
     names = {
         error_name(error)
