@@ -14,7 +14,7 @@ from palm import Client
 from palm.core.instance import Instance
 from palm.core.peers.address import without_key
 from tests.support.cluster import START_S, Cluster, cluster, wait_until
-from tests.support.etcd import etcd_with_auth
+from tests.support.etcd import etcd_with_auth, free_ports
 
 SHOP = """
 import palm
@@ -85,6 +85,18 @@ def test_advertised_instance_admits_only_members_until_secure_off() -> None:
         assert made.palm("call", "letters.echo,local.echo", "x").stdout == b"x" and "members" not in local.output
         assert made.palm("secure", "off").returncode == 0 and not has_key(instance_of(made, "letters"))
         made.serve("--advertise", "127.0.0.1", "--name", "later").wait_for("later is open")
+
+
+def test_connected_client_follows_an_advertised_port_through_each_switch() -> None:
+    """Both listeners have the same address there, apart from the key."""
+    [port] = free_ports(1)
+    with cluster() as made, Client(made.endpoint, timeout=20) as client:
+        made.serve("--port", str(port), "--advertise", f"127.0.0.1:{port}")
+        assert client.call("letters.echo", b"x") == b"x"
+        for choice in "off", "on":
+            assert made.palm("secure", choice, "--wait", "600").returncode == 0
+            assert has_key(instance_of(made, "letters")) == (choice == "on")
+            assert client.call("letters.echo", b"x") == b"x"
 
 
 @pytest.mark.sample("preload", "takeover")

@@ -7,6 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Callable
 
+from palm.core.peers.address import without_key
 from palm.ports.host import Host
 from palm.ports.transport import Address, GuardedTransport
 from palm.runtime.polling import retry_request, wait_until
@@ -110,7 +111,13 @@ class SecureListener:
                     RETRY_DELAY_NS,
                     lambda error: self._log(f"registry: {error}"),
                 )
-                self._on_move(self._configure_transport(), True)
+                previous = self._transport.bind()
+                address = self._configure_transport()
+                if without_key(address)[0] == without_key(previous)[0]:
+                    # An advertised port leads to only one listener, and ZeroMQ never retries a connection that has met
+                    # the wrong one. So the new listener takes the port before it is published.
+                    address = await self._transport.close_previous_listener()
+                self._on_move(address, True)
             while self._transport.previous_links and reached == self.membership.state and reached not in _SETTLED:
                 await self._host.sleep(POLL_INTERVAL_NS)
             if reached == self.membership.state:
