@@ -35,6 +35,7 @@ class _DistantWorkers(Workers):
     """Workers that each advertise a relay, which delays all that they send."""
 
     def _start(self, arguments: list[str], environment: dict[str, str]) -> list[int]:
+        self._fleet.turn_encryption_off(self.etcd)
         pids = []
         for _ in range(WORKERS):
             port = free_port()

@@ -1,6 +1,6 @@
 """Starts the processes of a benchmark: `palm` commands, and benchmark functions in child processes.
 
-Everything listens on loopback, and exits with the `Fleet` that started it.
+Everything listens on loopback without encryption, and exits with the `Fleet` that started it.
 """
 
 from __future__ import annotations
@@ -75,6 +75,11 @@ class Fleet:
         """Start `palm registry`, and return its endpoint once it is ready."""
         process = self.start("-m", "palm", "registry", "--port", str(port))
         return first_line(process).split(" (")[0].rpartition(" ")[2]
+
+    def turn_encryption_off(self, etcd: str) -> None:
+        """Keep servers with `--advertise` unencrypted, like those on loopback and like the other systems."""
+        command = [sys.executable, "-m", "palm", "secure", "off", "--etcd", etcd]
+        subprocess.run(command, cwd=self._folder, env=_environment(), capture_output=True, check=True)
 
     def server(
         self, name: str, etcd: str, target: str = "bench.harness.servers:Bench", *options: str

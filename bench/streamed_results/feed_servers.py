@@ -22,6 +22,7 @@ class Server(NamedTuple):
 
 def start_palm(fleet: Fleet, target: str, round_trip_s: float = 0, package: Path = REPOSITORY) -> Server:
     etcd, port = fleet.registry(), free_port()
+    fleet.turn_encryption_off(etcd)
     options = ["--port", str(port), "--advertise", _address_behind_link(fleet, port, round_trip_s)]
     command = ["-P", "-m", "palm", "run", target, "--name", "feed", "--etcd", etcd, *options]
     return Server(etcd, fleet.start(*command, PYTHONPATH=python_path(package)).pid)
