@@ -79,7 +79,7 @@ class Fleet:
     def turn_encryption_off(self, etcd: str) -> None:
         """Keep servers with `--advertise` unencrypted, like those on loopback and like the other systems."""
         command = [sys.executable, "-m", "palm", "secure", "off", "--etcd", etcd]
-        subprocess.run(command, cwd=self._folder, env=_environment(), capture_output=True, check=True)
+        subprocess.run(command, cwd=self.folder, env=_environment(), capture_output=True, check=True)
 
     def server(
         self, name: str, etcd: str, target: str = "bench.harness.servers:Bench", *options: str
