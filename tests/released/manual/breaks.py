@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.released.manual import stricter_tests
+from tests.released.manual import safer_servers, stricter_tests
 from tests.released.manual.runners import fixed_model
 
 
@@ -200,6 +200,24 @@ REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", 
 TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
 
 BREAKS = {
+    "members only": Break("now encrypt their connections and admit only members"),
+    "callers without roles": Break("no longer starts if etcd requires a login and roles are not on"),
+    "proxy without a token": Break(
+        "Start the gateway with `--token-file`, and let the clients or the proxy send the token",
+        programs=(Program(safer_servers.PROXY_WITHOUT_TOKEN, before="500 sold out", now="403"),),
+    ),
+    "error texts": Break(
+        "Raise `palm.ApplicationError` for texts that callers need",
+        programs=(Program(safer_servers.TEXT_FOR_CALL_TOKEN, before="500 sold out", now="only operators may see"),),
+    ),
+    "file modes": Break(
+        "give them a common group and `umask 002`",
+        programs=(Program(safer_servers.JOURNAL_MODE, before="0o644", now="0o640"),),
+    ),
+    "preloaded databases": Break(
+        "Open it in `__init__`, or omit `--preload`.",
+        programs=(Program(safer_servers.PRELOADED_DATABASE, before="serves at", now="cannot fork"),),
+    ),
     "failed rows": Break(
         "If your program expects failures, pass `max_failures` with a count or None",
         failing_tests=(

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from palm.payloads.codecs import encode_value
+from palm.private_files import private_opener
 from palm.sim.timeline.call_log import CallLog, LoggedCall
 from palm.testing.findings.facts import parse
 from palm.testing.server_check.saved.records import Record
@@ -53,7 +54,7 @@ class CallSaver:
         is_xdist_worker = hasattr(session.config, "workerinput")
         if is_xdist_worker or session.config.getoption("collectonly"):
             return
-        with self._file.open("w", encoding="utf-8") as file:
+        with open(self._file, "w", encoding="utf-8", opener=private_opener) as file:
             for test in sorted(self._lines_by_test):  # the order in which tests end may vary
                 file.writelines(self._lines_by_test[test])
 
