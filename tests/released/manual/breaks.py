@@ -200,8 +200,10 @@ REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", 
 TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
 
 BREAKS = {
-    "members only": Break("now encrypt their connections and admit only members"),
-    "callers without roles": Break("no longer starts if etcd requires a login and roles are not on"),
+    "members only": Break(
+        "now encrypt their connections and admit only members",
+        programs=(Program(safer_servers.ADVERTISED_SERVER, before="open", now="members"),),
+    ),
     "proxy without a token": Break(
         "Start the gateway with `--token-file`, and let the clients or the proxy send the token",
         programs=(Program(safer_servers.PROXY_WITHOUT_TOKEN, before="500 sold out", now="403"),),

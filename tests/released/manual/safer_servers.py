@@ -40,6 +40,11 @@ def _through_gateway(headers: dict[str, str], *options: str) -> str:
 
 PROXY_WITHOUT_TOKEN = _through_gateway({"X-Forwarded-For": "192.0.2.1"})
 TEXT_FOR_CALL_TOKEN = _through_gateway({"Authorization": "Bearer right"}, "--call-token-file", "token")
+ADVERTISED_SERVER = _PROCESSES.format(
+    on_import="",
+    steps="""start("(serves at)", "run", "shop.py", "--advertise", "127.0.0.1", *etcd)
+    print(start(r'"state": "(\\w+)"', "secure", "status", "--json", *etcd))""",
+)
 PRELOADED_DATABASE = _PROCESSES.format(
     on_import='import duckdb; db = duckdb.connect("shop.duckdb")',
     steps='print(start("(serves at|cannot fork)", "run", "shop.py", "--workers", "1", "--preload", *etcd))',
