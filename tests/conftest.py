@@ -1,6 +1,7 @@
 """Settings for all tests, their plugins, and their distribution among pytest-xdist's workers.
 
-Dead letters and the default journal go to temporary folders instead of the user's state directory.
+Dead letters and the default journal go to temporary folders instead of the user's state directory. Servers do
+not save their stores, because many tests share a working directory.
 `tests.support.hypothesis_profiles` has the settings of Hypothesis.
 """
 
@@ -56,6 +57,7 @@ def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterato
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(os.environ, "PALM_DLQ", str(tmp_path_factory.mktemp("letters")))
         patch.setitem(os.environ, "XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        patch.setitem(os.environ, "PALM_MEMORY_ONLY", "1")
         patch.delenv("PALM_JOURNAL", raising=False)
         yield
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import closing
+from contextlib import aclosing, closing
 from pathlib import Path
 from typing import Callable, Iterator
 
@@ -14,6 +14,7 @@ from palm.journal.sqlite import SqliteDatabase
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.net import storage
 from palm.net.recording import Tape
+from palm.net.saved_copies import SavedCopyFiles
 
 Modes = dict[str, int]
 
@@ -50,6 +51,22 @@ def use_store_with_large_batch(folder: Path) -> Modes:
         return use_store(folder)
 
 
+def save_store(folder: Path) -> Modes:
+    copies = SavedCopyFiles(str(folder), "palm", "shop")
+    if not copies.find():  # a copy is never written again
+        copies.mark_outdated(asyncio.run(copies.write("replica", 1, [(b"session", b"secret")])))
+    return modes_in(folder)
+
+
+def copy_store_aside(folder: Path) -> Modes:
+    async def copy() -> None:
+        async with aclosing(storage.LmdbStorage(str(folder / "store"), "shop")) as replica:
+            await replica.copy_aside("label", [])
+
+    asyncio.run(copy())
+    return modes_in(folder / "replaced-shop-label")
+
+
 def record(folder: Path) -> Modes:
     Tape(str(folder / "recording")).close()
     return modes_in(folder)
@@ -62,7 +79,7 @@ def save_dead_letter(folder: Path) -> Modes:
     return modes_in(folder)
 
 
-USES = [use_journal, use_store, use_store_with_large_batch, record]
+USES = [use_journal, use_store, use_store_with_large_batch, save_store, copy_store_aside, record]
 
 
 @pytest.fixture(params=[0o000, 0o002, 0o022, 0o077], ids=oct)

@@ -1,4 +1,4 @@
-"""`palm store`: read, write and watch keys in a server's store."""
+"""`palm store`: read, write and watch keys in a server's store, or give up its lost replicas."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_
 from palm.cli.options import name, seconds
 from palm.cli.output import escape_for_terminal, print_notice, write_payload
 from palm.cli.parser import CommandParser
-from palm.messaging.store.handles import Change, Store, StoreSession
+from palm.messaging.store.handles import Change, Store, StoreSession, give_up_replicas
 
 _ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     # A key is stored as `at`, because --key already uses the name `key`.
@@ -45,19 +45,21 @@ def add_arguments(parser: CommandParser) -> None:
         ("list", "print the keys", ("prefix?",)),
         ("watch", "print changes as they happen, until Ctrl-C", ("prefix?",)),
         ("drop", "delete all keys of a session and print their number", ()),
+        ("give-up", "stop waiting for destroyed replicas, and lose the writes that only they had", ()),
     ):
         subparser = subcommands.add_parser(operation, help=summary, description=summary)
         subparser.accepts_free_text = True
         for argument in arguments:
             flag, options = _ARGUMENTS[argument]
             subparser.add_argument(flag, **options)
-        subparser.add_argument(
-            "--session",
-            type=name,
-            default=None,
-            required=operation == "drop",
-            help="use only keys under the prefix SESSION/",
-        )
+        if operation != "give-up":
+            subparser.add_argument(
+                "--session",
+                type=name,
+                default=None,
+                required=operation == "drop",
+                help="use only keys under the prefix SESSION/",
+            )
         if "ttl" in arguments or operation in ("append", "delete"):
             subparser.add_argument(
                 "--session-ttl",
@@ -76,7 +78,7 @@ def add_arguments(parser: CommandParser) -> None:
             subparser.add_argument("--count", type=int, default=0, metavar="N", help="exit after N changes")
         add_wait_option(subparser)
         add_client_options(subparser)
-    parser.set_defaults(session_ttl=None)
+    parser.set_defaults(session=None, session_ttl=None)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -127,6 +129,9 @@ def _run_operation(store: Store, args: argparse.Namespace) -> int:
         case "drop":
             assert isinstance(store, StoreSession), "the session is required"
             _print_value(args, dropped=store.drop())
+        case "give-up":
+            give_up_replicas(store)
+            print_notice("store", f"the store of {args.server} is available again, without the lost replicas")
         case "watch":
             for count, change in enumerate(store.watch(args.prefix), start=1):
                 _show(change, args.json)

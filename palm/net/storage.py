@@ -31,6 +31,7 @@ import lmdb
 
 from palm.errors import StorageError
 from palm.net.system import forks
+from palm.net.system.folders import sync_folder
 from palm.net.threads.own_threads import mark_own_thread
 from palm.net.threads.shared_loop import shared_loop_of
 from palm.ports.storage import Changes, next_chunk
@@ -63,6 +64,9 @@ PRIMARY = "primary"
 the store's primary.
 """
 
+CLAIM = "claim"
+"""The name of the file that a process locks in order to use a replica's directory. It contains the replica's name."""
+
 DATA = "data.mdb"
 """LMDB's name for the data file."""
 
@@ -76,17 +80,21 @@ class LmdbStorage:
     control of the loop to run the callback itself.
     """
 
-    def __init__(self, base: str, server: str, *, map_bytes: int = MAP_BYTES) -> None:
+    def __init__(
+        self, base: str, server: str, *, map_bytes: int = MAP_BYTES, locked: tuple[Path, int] | None = None
+    ) -> None:
         """Lock a subdirectory of `base` that no other process is using, and open the database in it. Raises
-        StorageError on failure.
+        StorageError on failure. `locked` is a subdirectory that is already locked, and the descriptor of its lock.
         """
+        self._base = Path(base)
+        self._server = server
         self._map_bytes = map_bytes
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._closed = False
         self._thread: threading.Thread | None = None
         try:
-            self.path, self._lock_fd = _lock_directory(Path(base), server)
+            self.path, self._lock_fd = locked or _lock_directory(self._base, server)
         except OSError as error:
             raise StorageError(f"the store of {server!r} cannot use {base}: {_reason(error)} ({_REMEDY})") from error
         self._staging = self.path / "next"
@@ -107,6 +115,35 @@ class LmdbStorage:
         """
         with suppress(OSError):  # a full disk is reported by the next write
             (self.path / PRIMARY).touch(FILE_MODE)
+
+    def publish_name(self, name: str) -> None:
+        with suppress(OSError):  # a full disk is reported by the next write
+            os.pwrite(self._lock_fd, name.encode(), 0)
+
+    def newest_neighbour(self) -> LmdbStorage | str:
+        try:
+            newest = _newest_first(self._base, self._server)[0]
+            if _last_primary_ns(newest) <= _last_primary_ns(self.path):
+                return ""
+            lock_fd = _try_lock(newest)
+            if lock_fd is None:
+                return (newest / CLAIM).read_text("ascii", "replace")
+        except OSError as error:
+            raise StorageError(f"{self._base} cannot be read: {_reason(error)} ({_REMEDY})") from error
+        return LmdbStorage(str(self._base), self._server, map_bytes=self._map_bytes, locked=(newest, lock_fd))
+
+    async def copy_aside(self, label: str, changes: Changes) -> str:
+        db = self._base.absolute().parent / f"replaced-{self._server}-{label}"
+        try:
+            await asyncio.to_thread(self._copy_to, db / self._base.name / self._server / "0", changes)
+        except (lmdb.Error, OSError) as error:
+            raise StorageError(f"{self.path} cannot be copied to {db}: {_reason(error)} ({_REMEDY})") from error
+        return str(db)
+
+    def _copy_to(self, folder: Path, changes: Changes) -> None:
+        folder.mkdir(FOLDER_MODE, parents=True, exist_ok=True)
+        self._stage(folder, iter(changes))
+        sync_folder(folder)
 
     def _open(self) -> lmdb.Environment:
         _reserve(self.path / "lock.mdb")
@@ -193,6 +230,12 @@ class LmdbStorage:
 
     def _write_via_copy(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
         """Write a large batch atomically, with bounded memory, by replacing the data file."""
+        self._stage(self.path, changes)
+        sync_folder(self.path)
+        self._reopen()
+
+    def _stage(self, target: Path, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
+        """Apply the changes to a copy of the data file, and then move the copy into the directory `target`."""
         self._staging.mkdir(FOLDER_MODE, exist_ok=True)
         try:
             shutil.copy(self.path / DATA, self._staging)
@@ -203,12 +246,11 @@ class LmdbStorage:
                 while _put(env, changes, TRANSACTION_BYTES):
                     pass
                 env.sync(True)
-            self._env.close()
-            os.replace(self._staging / DATA, self.path / DATA)
-            _sync(self.path)
+            if target == self.path:
+                self._env.close()
+            os.replace(self._staging / DATA, target / DATA)
         finally:
             shutil.rmtree(self._staging, ignore_errors=True)
-        self._reopen()
 
     def _reopen(self) -> None:
         """Close and reopen the LMDB environment. Reopening is needed after the data file has been replaced, and after a
@@ -248,19 +290,6 @@ def _consume(items: deque[_T]) -> Iterator[_T]:
         yield items.popleft()
 
 
-def _sync(folder: Path) -> None:
-    """Call fsync on a directory, so that a rename in it survives a power failure. Errors are ignored, because a file
-    system that rejects fsync on a directory does not need the directory to be synced.
-    """
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError:
-        pass
-    finally:
-        os.close(descriptor)
-
-
 def _reason(error: BaseException) -> str:
     return getattr(error, "strerror", None) or str(error)
 
@@ -280,20 +309,28 @@ def _last_primary_ns(directory: Path) -> int:
         return 0
 
 
+def _newest_first(base: Path, server: str) -> list[Path]:
+    return sorted((base / server / str(number) for number in range(MAX_PROCESSES)), key=_last_primary_ns, reverse=True)
+
+
+def _try_lock(directory: Path) -> int | None:
+    """Lock a directory until the returned descriptor is closed. Returns None if a running process uses it."""
+    lock_fd = os.open(directory / CLAIM, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    forks.register_fd(lock_fd)
+    try:
+        fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        forks.close_fd(lock_fd)
+        return None
+    return lock_fd
+
+
 def _lock_directory(base: Path, server: str) -> tuple[Path, int]:
     """Lock a subdirectory that no running process uses. The lock is released when the process exits."""
-    for path in sorted(
-        (base / server / str(number) for number in range(MAX_PROCESSES)), key=_last_primary_ns, reverse=True
-    ):
+    for path in _newest_first(base, server):
         path.mkdir(FOLDER_MODE, parents=True, exist_ok=True)
-        lock_fd = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        forks.register_fd(lock_fd)
-        try:
-            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            forks.close_fd(lock_fd)
-            continue
-        return path, lock_fd
+        if (lock_fd := _try_lock(path)) is not None:
+            return path, lock_fd
     raise StorageError(
         f"{base} is already used by {MAX_PROCESSES} processes of {server!r} (give this one another --db)"
     )

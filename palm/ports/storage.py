@@ -47,5 +47,21 @@ class Storage(Protocol):
         order in which they were started. `done` is never called before this method returns.
         """
 
+    async def copy_aside(self, label: str, changes: Changes) -> str:
+        """Copy the data to a new `--db` directory whose name has `label`, apply `changes` there, and return its path.
+
+        No commit may be running. Raises StorageError.
+        """
+
+    def publish_name(self, name: str) -> None:
+        """Tell the processes that share the base directory which replica this directory holds."""
+
+    def newest_neighbour(self) -> Storage | str:
+        """Open the directory that was last the primary's, if it is another one in the same base directory.
+
+        If a process has that directory open, returns the name that it has published. Returns "" if this directory is
+        the newest. Raises StorageError.
+        """
+
     async def aclose(self) -> None:
         """Finish pending commits and release the directory. No `done` callback is called afterwards."""

@@ -35,6 +35,8 @@ class ServerOptions:
     port: int = 0
     advertise: str = ""
     db: str = ""
+    saves_store_in: str | None = None
+    """The working directory in whose `.palm` folder the last instance saves the store, or None for memory only."""
     journal: str = field(default="", repr=False)
     """The URL of the database (journal) from which this process reads background tasks to dispatch, or "" to dispatch
     no tasks.

@@ -1,5 +1,5 @@
-"""The graceful shutdown of a server instance: it finishes its messages, then hands over its leadership and its replica
-of the key-value store. It runs `on_stop` before it waits for the work of other instances.
+"""The graceful shutdown of a server instance: it finishes its messages, then hands over its leadership, and hands
+over or saves its replica of the key-value store. It runs `on_stop` before it waits for the work of other instances.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from palm.runtime.driver import Driver
 from palm.runtime.polling import wait_until
 from palm.runtime.registry.election import Election
 from palm.runtime.registry.instance_record import InstanceRecord
+from palm.runtime.saved_store import SavedStore
 from palm.runtime.store_handover import StoreHandover
 from palm.runtime.store_io import StoreIO
 
@@ -57,6 +58,7 @@ class Shutdown:
         store: StoreNode,
         store_io: StoreIO,
         handover: StoreHandover,
+        saved: SavedStore,
         election: Election,
         warn: Callable[[str], None],
         is_running: Callable[[], bool],
@@ -73,6 +75,7 @@ class Shutdown:
         self._store = store
         self._store_io = store_io
         self._handover = handover
+        self._saved = saved
         self._election = election
         self._warn = warn
         self._is_running = is_running
@@ -103,6 +106,7 @@ class Shutdown:
         True. If all instances are draining, the leader keeps the store until their functions have ended.
         """
         host = self._host
+        draining_since = host.now()
         self._election.retire()
         if record is not None:
             record.mark_draining()
@@ -126,13 +130,14 @@ class Shutdown:
             await host.sleep(POLL_INTERVAL_NS)
         if record is not None:
             record.publish_drained()
-        await self.run_request(self._resign())
+        await self._resign()
         if self._is_idle and not self.is_drained:
             self._stop_own_functions()  # none may run after `on_stop`
         if not await self._handover.wait(until):
             self._warn(
                 f"{self._server_node.server} exits before another instance has a replica of its store (raise --drain)"
             )
+        await self._save_store_if_last(draining_since, until)
         is_idle = self._is_idle
         if not is_idle and isinstance(self._node, ButterflyNode) and self._node.is_outgoing:
             self._driver.post_now(DrainRequested(is_out_of_time=True))
@@ -179,7 +184,7 @@ class Shutdown:
                 await self._run_on_stop_once()
             await host.sleep(SIBLING_POLL_INTERVAL_NS)
             return
-        await self.run_request(self._resign())
+        await self._resign()
         # Signals arrive one by one, so the expected successor may begin to drain before it is elected.
         until = host.now() + HANDOVER_TIMEOUT_NS
         while siblings and not all(other.draining for other in siblings) and host.now() < until:
@@ -235,16 +240,27 @@ class Shutdown:
         self._request_time_left_ns -= self._host.now() - started_at
 
     async def _resign(self) -> None:
-        """Give up the leadership. If this instance has the last copy of the key-value store, first record in the
-        registry that the data will be lost.
+        """Give up the leadership. If this instance has the only replica of the key-value store, first save it and close
+        the store's record, so that the next leader does not wait for this instance.
         """
         last = self._store.closing_record()
         if last is not None:
-            if self._store.replica.store.items:
-                self._warn(
-                    f"the store of {self._server_node.server!r} is lost with its last instance (use --db to persist it)"
-                )
             term = self._store.leadership.term
             self._driver.post_now(Deposed())
-            await self._store_io.close_record(last, term)
-        await self._election.resign()
+            last = last._replace(saved=await self._saved.save())
+            self._saved.conclude(is_needed=True)
+            await self.run_request(self._store_io.close_record(last, term))
+        await self.run_request(self._election.resign())
+
+    async def _save_store_if_last(self, draining_since: int, until: int) -> None:
+        """Save a replica in memory if the other instances have crashed or are exiting too."""
+        replica, is_last = self._store.replica, partial(self._handover.is_last, draining_since)
+        if self._store.is_frozen or replica.durable or not replica.store.epoch or not await is_last():
+            return
+        saved = await self._saved.save()
+        if saved or not replica.store.items:  # otherwise another replica may still succeed in saving the data
+            await self.run_request(self._handover.close(saved))
+        if saved:
+            # Meanwhile, another replica may have closed the store, or a new instance may have begun to copy it.
+            await self._handover.wait(until)
+            self._saved.conclude(is_needed=await is_last())

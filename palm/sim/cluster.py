@@ -6,9 +6,10 @@ This module does not send messages or decide when faults occur; tests and scenar
 
 from __future__ import annotations
 
+import posixpath
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Callable, Mapping, Protocol, Sequence
+from typing import Any, Callable, Mapping, Protocol, Sequence
 
 from palm.core.kinds import traits_of
 from palm.core.message import JobId, Peer
@@ -43,7 +44,7 @@ from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.observed import ObservedEtcd
 from palm.sim.registry.server import PASSWORD, USER, RegistryServer
 from palm.sim.repeats import RepeatInstrument, Repeats
-from palm.sim.storage import Disk, SimStorage
+from palm.sim.storage import Disk, SavedFolder, SimSavedCopies, SimStorage
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.unwinding import disable_finalizers
 from palm.sim.user_code.environment import Environment
@@ -89,6 +90,8 @@ class SimInstance:
     """The factory that creates this instance's server object after an upgrade. If the value is None, the instance uses
     the factory that the server was originally configured with.
     """
+    working_directory: str = ""
+    """The directory in which the instance saves its store and looks for a saved one. By default, all share it."""
     is_draining: bool = False
     """Whether the instance's current process has been asked to shut down gracefully."""
     children: int = 0
@@ -146,11 +149,14 @@ class ServerSpec:
     functions: Sequence[str] = ()
     service: Distribution = ZERO
     costs: Costs = FREE
-    options: Mapping[str, int] = field(default_factory=dict)
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """Values for fields of `InstanceSettings`."""
     allow_files: tuple[str, ...] = ()
     takes_shipped: bool = False
     durable: bool = False
     """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
+    memory_only: bool = False
+    """Whether the last instance exits without saving a store that is not durable."""
     port: int | None = None
     """The base port number: the instance with index n always listens on `port + n`. If `port` is None, each instance
     gets a new port at each restart.
@@ -247,6 +253,8 @@ class Cluster:
         self._by_peer: dict[Peer, SimInstance] = {}
         self.disks: dict[str, Disk] = {}
         """The simulated disks of the instances that persist their data, by instance name."""
+        self.saved_folders: dict[str, SavedFolder] = {}
+        """The saved copies of stores, by the beginning of their paths."""
         self._by_label: dict[str, SimInstance] = {}
 
     @property
@@ -373,6 +381,7 @@ class Cluster:
             ),
             instrument=instrument,
             storage=None if disk is None else SimStorage(host, disk, on_commit),
+            saved_copies=None if spec.memory_only else SimSavedCopies(host, self.saved_folder(instance)),
             lifecycle=lifecycle_of(server),
             hooks={name: self.wrap(instance.name, hook) for name, hook in hooks.items()},
             on_retire=lambda: self.drain(instance),
@@ -387,6 +396,11 @@ class Cluster:
         self._record(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.CRASHED))
         host.spawn(self._start_serving(instance, host, serving), "start")
+
+    def saved_folder(self, instance: SimInstance) -> SavedFolder:
+        """Return the saved copies of the server's store in the instance's working directory."""
+        path = posixpath.join(instance.working_directory, ".palm", self.namespace, instance.server)
+        return self.saved_folders.setdefault(path, SavedFolder(path))
 
     def _start_child(self, instance: SimInstance, host: Host, config: ChildConfig, parent: Parent) -> SimChild:
         """Start a simulated child process for the server instance. The child process instantiates the user's server

@@ -1,4 +1,4 @@
-"""A simulated disk for the key-value store. The disk keeps its data when the process that uses the disk crashes.
+"""A simulated disk for the key-value store, and a simulated folder for its saved copies. Both outlive their process.
 
 When a process crashes with commits in progress, the first n of those commits reach the disk and the rest are lost. The
 number n is random. Each commit is atomic.
@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 
+from palm.errors import StorageError
+from palm.ports.saved_copies import CopyFile
 from palm.ports.storage import Changes, next_chunk
 from palm.sim.draws import Distribution, DrawKey, LogNormal
 from palm.sim.host import Host
@@ -22,6 +24,8 @@ class Disk:
 
     def __init__(self, *, sync: Distribution = SYNC) -> None:
         self.data: dict[bytes, bytes] = {}
+        self.replaced: dict[str, Disk] = {}
+        """The copies of the data that were made before it was overwritten, by their paths."""
         self.full = False
         self.commits = 0
         self.refused = 0
@@ -80,9 +84,23 @@ class SimStorage:
             if self._closed:
                 return
             written = self._disk.write(self._disk.unsynced.popleft())
-            done("" if written else f"the disk of {self._host.machine} is full (free some space on it)")
+            done("" if written else _full_text(self._host))
 
         self._host.call_at(self._free_at, synced)
+
+    async def copy_aside(self, label: str, changes: Changes) -> str:
+        if self._disk.full:
+            raise StorageError(_full_text(self._host))
+        path = f"replaced-{label}"
+        copy = self._disk.replaced[path] = Disk()
+        copy.write([*self._disk.data.items(), *changes])
+        return path
+
+    def publish_name(self, name: str) -> None:
+        """Do nothing, because each simulated instance has its own disk."""
+
+    def newest_neighbour(self) -> str:
+        return ""
 
     async def aclose(self) -> None:
         """Wait until all pending commits have reached the disk, and then close the storage."""
@@ -90,3 +108,57 @@ class SimStorage:
         if remaining_ns > 0:
             await self._host.sleep(remaining_ns + 1)
         self._closed = True
+
+
+class SavedFolder:
+    """The saved copies of one server's store in a simulated working directory. Saving fails while `full` is True."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.files: dict[CopyFile, list[tuple[bytes, bytes]]] = {}
+        self.outdated: set[CopyFile] = set()
+        self.claims: dict[CopyFile, Host] = {}
+        self.full = False
+
+
+class SimSavedCopies:
+    """One process's access to a `SavedFolder`. Implements `palm.ports.saved_copies.SavedCopies`."""
+
+    def __init__(self, host: Host, folder: SavedFolder) -> None:
+        self._host = host
+        self._folder = folder
+
+    def find(self) -> list[CopyFile]:
+        folder = self._folder
+        return [copy._replace(is_outdated=copy in folder.outdated) for copy in sorted(folder.files, reverse=True)]
+
+    async def write(self, name: str, version: int, records: Changes) -> CopyFile:
+        await self._host.sleep(DrawKey(self._host.kernel.seed, f"{self._host.label}/save").sample(SYNC, 0))
+        if self._folder.full:
+            raise StorageError(_full_text(self._host))
+        copy = CopyFile(version, name, f"{self._folder.path}.{version}.{name}.store")
+        self._folder.files[copy] = [(key, value) for key, value in records if value is not None]
+        return copy
+
+    async def read(self, copy: CopyFile) -> AsyncIterator[list[tuple[bytes, bytes]]]:
+        if copy not in self._folder.files:
+            raise StorageError("it cannot be read: No such file or directory")
+        records = iter(self._folder.files[copy])
+        while chunk := next_chunk(records):
+            yield chunk
+
+    def claim(self, copy: CopyFile) -> bool:
+        if copy in self._folder.claims and self._folder.claims[copy].alive:
+            return False
+        self._folder.claims[copy] = self._host
+        return True
+
+    def mark_outdated(self, copy: CopyFile) -> None:
+        self._folder.outdated.add(copy)
+
+    def remove(self, copy: CopyFile) -> bool:
+        return self._folder.files.pop(copy._replace(is_outdated=False), None) is not None
+
+
+def _full_text(host: Host) -> str:
+    return f"the disk of {host.machine} is full (free some space on it)"

@@ -15,6 +15,7 @@ from palm.core.kinds import traits_of
 from palm.core.message import Peer
 from palm.errors import NameTaken, RegistryError, StartFailed
 from palm.net.client_world import NetWorld
+from palm.net.saved_copies import SavedCopyFiles
 from palm.ports.child import Child, ChildConfig, Parent, StartChild
 from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
@@ -107,6 +108,7 @@ class ServerProcess:
             ),
             instrument=instrument,
             storage=storage,
+            saved_copies=SavedCopyFiles(config.folder, "palm", config.server),
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
             on_retire=self._start_drain,

@@ -125,6 +125,8 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     held_by_rate: list[str] = []
     """The functions and Django names whose tasks use up the instance's share of their `rate`."""
     blocked_loop: BlockedLoop | None = None
+    store_problem: str = ""
+    """The reason why the store is unavailable, if the instance is its primary and is waiting for a replica."""
 
 
 class CancelJob(Struct, tag="cancel"):

@@ -20,6 +20,7 @@ class StoreRequest(_message.Message):
         WATCH: _ClassVar[StoreRequest.Op]
         COMPARE_AND_SET: _ClassVar[StoreRequest.Op]
         INCREMENT: _ClassVar[StoreRequest.Op]
+        GIVE_UP: _ClassVar[StoreRequest.Op]
     NONE: StoreRequest.Op
     GET: StoreRequest.Op
     SET: StoreRequest.Op
@@ -30,6 +31,7 @@ class StoreRequest(_message.Message):
     WATCH: StoreRequest.Op
     COMPARE_AND_SET: StoreRequest.Op
     INCREMENT: StoreRequest.Op
+    GIVE_UP: StoreRequest.Op
     OP_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -183,7 +185,7 @@ class StoreEntry(_message.Message):
     def __init__(self, position: _Optional[_Union[StorePosition, _Mapping]] = ..., request: _Optional[_Union[StoreRequest, _Mapping]] = ..., job: _Optional[_Union[StoreJob, _Mapping]] = ..., sequence: _Optional[int] = ..., floor: _Optional[int] = ...) -> None: ...
 
 class StoreRow(_message.Message):
-    __slots__ = ("held", "said", "caller", "mark", "block", "expiry")
+    __slots__ = ("held", "said", "caller", "mark", "block", "expiry", "history")
     class Held(_message.Message):
         __slots__ = ("key", "gone", "value", "version", "grown")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -242,19 +244,33 @@ class StoreRow(_message.Message):
         key: str
         is_prefix: bool
         def __init__(self, at_ms: _Optional[int] = ..., key: _Optional[str] = ..., is_prefix: bool = ...) -> None: ...
+    class History(_message.Message):
+        __slots__ = ("branches",)
+        class Branch(_message.Message):
+            __slots__ = ("start", "name")
+            START_FIELD_NUMBER: _ClassVar[int]
+            NAME_FIELD_NUMBER: _ClassVar[int]
+            start: int
+            name: str
+            def __init__(self, start: _Optional[int] = ..., name: _Optional[str] = ...) -> None: ...
+        BRANCHES_FIELD_NUMBER: _ClassVar[int]
+        branches: _containers.RepeatedCompositeFieldContainer[StoreRow.History.Branch]
+        def __init__(self, branches: _Optional[_Iterable[_Union[StoreRow.History.Branch, _Mapping]]] = ...) -> None: ...
     HELD_FIELD_NUMBER: _ClassVar[int]
     SAID_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     BLOCK_FIELD_NUMBER: _ClassVar[int]
     EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     held: StoreRow.Held
     said: StoreRow.Said
     caller: StoreRow.Caller
     mark: StoreRow.Mark
     block: StoreRow.Block
     expiry: StoreRow.Expiry
-    def __init__(self, held: _Optional[_Union[StoreRow.Held, _Mapping]] = ..., said: _Optional[_Union[StoreRow.Said, _Mapping]] = ..., caller: _Optional[_Union[StoreRow.Caller, _Mapping]] = ..., mark: _Optional[_Union[StoreRow.Mark, _Mapping]] = ..., block: _Optional[_Union[StoreRow.Block, _Mapping]] = ..., expiry: _Optional[_Union[StoreRow.Expiry, _Mapping]] = ...) -> None: ...
+    history: StoreRow.History
+    def __init__(self, held: _Optional[_Union[StoreRow.Held, _Mapping]] = ..., said: _Optional[_Union[StoreRow.Said, _Mapping]] = ..., caller: _Optional[_Union[StoreRow.Caller, _Mapping]] = ..., mark: _Optional[_Union[StoreRow.Mark, _Mapping]] = ..., block: _Optional[_Union[StoreRow.Block, _Mapping]] = ..., expiry: _Optional[_Union[StoreRow.Expiry, _Mapping]] = ..., history: _Optional[_Union[StoreRow.History, _Mapping]] = ...) -> None: ...
 
 class StoreWord(_message.Message):
     __slots__ = ("term", "ask", "append", "image", "fetch")
@@ -298,17 +314,21 @@ class StoreAnswer(_message.Message):
     def __init__(self, term: _Optional[int] = ..., state: _Optional[_Union[StoreState, _Mapping]] = ..., image: _Optional[_Union[StoreImage, _Mapping]] = ...) -> None: ...
 
 class StoreState(_message.Message):
-    __slots__ = ("copy", "durable", "position", "epoch", "error", "extended")
+    __slots__ = ("copy", "durable", "position", "epoch", "error", "extended", "branch", "saved")
     COPY_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     EXTENDED_FIELD_NUMBER: _ClassVar[int]
+    BRANCH_FIELD_NUMBER: _ClassVar[int]
+    SAVED_FIELD_NUMBER: _ClassVar[int]
     copy: str
     durable: bool
     position: StorePosition
     epoch: int
     error: str
     extended: bool
-    def __init__(self, copy: _Optional[str] = ..., durable: bool = ..., position: _Optional[_Union[StorePosition, _Mapping]] = ..., epoch: _Optional[int] = ..., error: _Optional[str] = ..., extended: bool = ...) -> None: ...
+    branch: str
+    saved: str
+    def __init__(self, copy: _Optional[str] = ..., durable: bool = ..., position: _Optional[_Union[StorePosition, _Mapping]] = ..., epoch: _Optional[int] = ..., error: _Optional[str] = ..., extended: bool = ..., branch: _Optional[str] = ..., saved: _Optional[str] = ...) -> None: ...

@@ -38,7 +38,7 @@ class PrimaryHarness:
             self.replica.apply(entry)
         for persist in self.replica.start_write():
             self.replica.on_written(persist.write_id, "")
-        self.primary = Primary(self.replica, own_instance=OWN, cluster="palm", key="stores/shelf", term=TERM, now=BEGIN)
+        self.primary = Primary(self.replica, own_instance=OWN, cluster="palm", term=TERM, now=BEGIN)
         self.siblings = {one.peer: one for one in others}
         self.listed, self.now, self.sequence = listed, BEGIN, 100
 

@@ -58,10 +58,17 @@ class Disk:
     def __init__(self, number: int) -> None:
         self.name = f"disk-{number:024x}"
         self.rows: dict[bytes, bytes] = {}
+        self.replaced: list[StoreContent] = []
+        """The contents that were copied aside before they were overwritten."""
         self.full = False
         self.hangs = False
 
+    def read(self) -> StoreContent:
+        return StoreContent.from_rows(words.DiskReader().rows(sorted(self.rows.items())))
+
     def write(self, persist: Persist) -> None:
+        if persist.keep_as:
+            self.replaced.append(self.read())
         for key, value in words.disk_changes(persist.rows):
             if value is None:
                 self.rows.pop(key, None)
@@ -82,11 +89,10 @@ class Process:
         inner_publishes_role: bool = False,
     ) -> None:
         inner = ServerNode(peer=instance.peer, server=SERVER, functions=("f",), max_in_flight=8, join=join, now=now)
-        rows = [] if disk is None else words.DiskReader().rows(sorted(disk.rows.items()))
-        replica = Replica(
-            instance.peer if disk is None else disk.name, StoreContent.from_rows(rows), durable=disk is not None
-        )
-        key = f"stores/{SERVER}"
+        if disk is None:
+            replica = Replica(instance.peer, StoreContent(), durable=False)
+        else:
+            replica = Replica(disk.name, disk.read(), durable=True)
         self.node = StoreNode(
             inner,
             replica,
@@ -94,7 +100,6 @@ class Process:
             own_instance=instance,
             reports=inner,
             cluster="palm",
-            key=key,
             inner_publishes_role=inner_publishes_role,
         )
         self.harness = Harness(self.node, now=now)

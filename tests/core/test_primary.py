@@ -211,7 +211,7 @@ def test_store_without_a_registry_record_recovers_from_any_replica() -> None:
     [pending] = [one for one in harness.primary.backups.commands if one.command == Fetch(TERM, 0)]
     assert pending.peer == NEAR.peer
     harness.primary.on_answer(NEAR.peer, pending.number, PrimaryHarness().replica.chunk(TERM, 0), harness.now)
-    assert harness.proposals() == [record_of(OWN, NEAR)] and harness.replica.store.version == 2
+    assert harness.proposals() == [record_of(OWN, NEAR)] and harness.replica.store.version == 3, "2, and a new branch"
 
 
 # -- unused stores and draining ---------------------------------------------------------------------------------------

@@ -347,7 +347,6 @@ def test_in_memory_store_restarts_empty_only_if_no_replica_returns() -> None:
         Replica(own_instance.peer, StoreContent(), durable=False),
         own_instance=own_instance,
         cluster="palm",
-        key="stores/shelf",
         term=5,
         now=BEGIN,
     )
@@ -411,7 +410,6 @@ def test_store_does_not_publish_a_role_if_its_node_does(inner_publishes_role: bo
         own_instance=own_instance,
         reports=inner,
         cluster="palm",
-        key="stores/shelf",
         inner_publishes_role=inner_publishes_role,
     )
     harness = Harness(node)
@@ -479,7 +477,6 @@ def test_primary_without_data_reports_what_it_is_waiting_for() -> None:
         Replica(own_instance.peer, StoreContent(), durable=False),
         own_instance=own_instance,
         cluster="palm",
-        key="stores/shelf",
         term=5,
         now=BEGIN,
     )

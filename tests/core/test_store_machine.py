@@ -25,6 +25,9 @@ from palm.core.event import InstanceDown, ReplicaSetWritten
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.store import primary as primary
+from palm.core.store.key_value import StoreContent
+from palm.core.store.node import StoreNode
+from palm.core.store.replica import SavedCopy
 from palm.core.store_data.protocol import Code, Op, Reply, StoreRequest
 from palm.testing.harness import NS
 from palm.wire import store as words
@@ -35,7 +38,7 @@ from tests.support.examples import scaled
 from tests.support.planted import planted
 from tests.support.rare_states import reach
 
-# Limit in docs/store.md: "If all replicas have been gone for 10 s, the store starts again empty."
+# Limit in docs/store.md: "If all replicas have crashed and been gone for 10 s, the store starts again empty."
 MAX_EVENT_DELAY_NS = 4 * NS
 """The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""
 
@@ -201,6 +204,24 @@ class Stores(RuleBasedStateMachine):
         reach("a delayed write to the registry")
         self.world.write(self.world.delayed_writes.pop(0))
 
+    @rule(which=SOME, rounds=st.integers(0, 3))
+    def delay_a_change_of_replicas(self, which: int, rounds: int) -> None:
+        """Restart an instance, and have the resulting write to the registry time out and take effect later. Single
+        steps rarely find that moment.
+        """
+        world = self.world
+        self.crash(which, synced=False, again=True)
+        for peer, process in list(world.processes.items()):
+            while process.registry_events:
+                world.post(peer, process.registry_events.pop(0)[1])
+            if process.registry_requests and isinstance(ask := process.registry_requests[0], WriteReplicaSet):
+                process.registry_requests.pop(0)
+                world.delayed_writes.append(ask)
+                world.post(peer, ReplicaSetWritten(ask.term, ask.record, None))
+        self.run_without_faults(rounds)
+        while world.delayed_writes:
+            self.apply_delayed_write()
+
     @precondition(lambda self: any(process.persists for process in self.world.processes.values()))
     @rule(data=st.data(), full=st.sampled_from([False, False, True]))
     def disk(self, data: st.DataObject, full: bool) -> None:
@@ -211,7 +232,7 @@ class Stores(RuleBasedStateMachine):
         )
 
     @precondition(lambda self: self.disks and self.world.lead is not None)
-    @rule(number=st.integers(0, 1), fate=st.sampled_from(["full", "crash before", "crash after"]))
+    @rule(number=st.integers(0, 1), fate=st.sampled_from(["full", "full", "crash before", "crash after"]))
     def interrupt_a_write(self, number: int, fate: str) -> None:
         """Fail the primary while it writes a request to its disk. Single steps rarely find that moment."""
         self.run_without_faults(2)
@@ -289,6 +310,7 @@ class Stores(RuleBasedStateMachine):
         if process.persists:
             reach("a crash during a write to disk")
         instance = world.alive.pop(peer)
+        world.dials.clear()  # the primary may try any registered instance in place of this one
         if synced and process.disk is not None and process.persists:
             process.disk.write(process.persists[0])
         world.delayed_writes += [ask for ask in process.registry_requests if isinstance(ask, WriteReplicaSet)]
@@ -308,6 +330,37 @@ class Stores(RuleBasedStateMachine):
         if len(self.world.dead) >= primary.REPLICA_COUNT:
             reach("more dead instances are registered than the primary needs backups")
         self.run_without_faults(12)
+
+    @precondition(lambda self: any(process.disk is None for process in self.world.processes.values()))
+    @rule(saver=SOME, holder=SOME, rounds=st.sampled_from([0, 1, 12]))
+    def stop_all_and_restore(self, saver: int, holder: int, rounds: int) -> None:
+        """Save a replica in memory while the others continue for a while. If it is still listed when they have all
+        exited, one of the next three instances finds the copy.
+        """
+        world = self.world
+        node = self.node_in_memory(saver)
+        node.is_frozen = True
+        saved = SavedCopy(node.replica.name, StoreContent.from_rows(rows_of(node.replica.store)))
+        for _ in range(rounds):
+            self.run_without_faults(1)
+            self.wait(0.5)
+        world.delayed_writes.clear()
+        if world.record is None or not world.record.names_as_last_state(saved.name):
+            reach("a saved copy becomes outdated")
+            node.is_frozen = False
+            return
+        reach("the store is restored from a saved copy")
+        for stopped in list(world.alive):
+            del world.processes[stopped], world.alive[stopped]
+        world.wires, world.partitioned = {}, None
+        for _ in range(3):
+            self.restart()
+        self.node_in_memory(holder).replica.saved = saved
+        self.settle()
+
+    def node_in_memory(self, which: int) -> StoreNode:
+        nodes = [process.node for process in self.world.processes.values() if process.disk is None]
+        return nodes[which % len(nodes)]
 
     def is_needed(self, peer: Peer) -> bool:
         """Whether the instance holds the last in-sync replica, now or once a pending write takes effect."""
@@ -353,6 +406,11 @@ class Stores(RuleBasedStateMachine):
             if (replica := process.node.replica).name in listed:
                 item = replica.store.items.get(KEY)
                 assert (len(item.value) if item else 0) >= self.length, f"{replica.name} lacks an acknowledged write"
+
+    @invariant()
+    def no_disk_is_copied_aside(self) -> None:
+        """While the registry keeps its record, a replica that is overwritten has no acknowledged write of its own."""
+        assert not any(disk.replaced for disk in self.disks)
 
     @invariant()
     def dead_instances_are_not_dialed_in_a_loop(self) -> None:
@@ -411,10 +469,12 @@ TestStores.pytestmark = [
         "a crash during a write to disk",
         "a delayed write to the registry",
         "callers write while a replica joins",
+        "a saved copy becomes outdated",
+        "the store is restored from a saved copy",
         "more dead instances are registered than the primary needs backups",
     )
 ]
-TestStores.settings = settings(SETTINGS, max_examples=scaled(160))
+TestStores.settings = settings(SETTINGS, max_examples=scaled(200))
 
 
 def in_service(disks: int) -> tuple[Stores, Peer]:

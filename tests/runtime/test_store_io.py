@@ -12,10 +12,13 @@ from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from palm.ports.registry import Compare, Delete
 from palm.ports.storage import CHUNK_BYTES
+from palm.runtime.saved_store import SavedStore
 from palm.runtime.store_io import RETRY_DELAY_NS, StoreIO
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.storage import Disk, SimStorage
-from tests.core.nodes import JOB
+from tests.core.nodes import BEGIN, JOB
+from tests.core.store_primary import OWN
+from tests.core.store_world import Process
 from tests.runtime.test_terms import KEY, Candidate, Scene
 from tests.support.kernels import run_to_end
 
@@ -26,12 +29,18 @@ class Primary:
     def __init__(self, scene: Scene, candidate: Candidate, storage: SimStorage | None = None) -> None:
         self.events: list[Event] = []
         self.logged, self.warned = list[str](), list[str]()
+        node = Process(OWN, None, BEGIN).node
+        saved = SavedStore(
+            candidate.host, "palm", "one", node, None, is_registry_local=False, announce=print, warn=self.warned.append
+        )
         self.store_io = StoreIO(
             candidate.host,
             "/palm/palm/stores/one",
             self.events.append,
             post_now=self.events.append,
             election=candidate.election,
+            node=node,
+            saved=saved,
             storage=storage,
             log=self.logged.append,
             warn=self.warned.append,

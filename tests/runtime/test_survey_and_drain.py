@@ -132,7 +132,7 @@ def test_unstarted_messages_of_a_cancelled_job_do_not_run() -> None:
 
 @pytest.mark.parametrize("durable", [False, True])
 def test_a_store_resumes_from_disk_after_its_last_instance_drains(durable: bool) -> None:
-    """Without a disk the store restarts empty and records that in the registry, so the next instance need not wait."""
+    """Without --db, it is saved at the exit. The next instance waits for nothing."""
     with simulate(Naps, name="naps", seed=1, durable=durable) as sim:
         store = sim.client(timeout=60).store("naps")
         store.set(b"v", "key")
@@ -141,7 +141,7 @@ def test_a_store_resumes_from_disk_after_its_last_instance_drains(durable: bool)
             sim.run(5)
             sim.restart("naps[0]")
             began = sim.now
-            assert len(store.list()) == durable and sim.now - began < 5
+            assert store.list() == ["key"] and sim.now - began < 5
 
 
 def test_two_kinds_of_server_cannot_share_a_name() -> None:

@@ -112,6 +112,6 @@ def inject(sim: Simulation, fault: Fault) -> None:
 
 
 def restart(sim: Simulation, target: str) -> None:
-    # Limit in docs/store.md: "If all replicas have been gone for 10 s, the store starts again empty."
+    # Limit in docs/store.md: "If all replicas have crashed and been gone for 10 s, the store starts again empty."
     Transfers.is_enabled = False
     sim.restart(target)

@@ -31,9 +31,11 @@ from palm.core.store_data.protocol import (
     parse_counter,
 )
 from palm.core.store_data.rows import (
+    Branch,
     CallerRow,
     DroppedRange,
     ExpiryRow,
+    HistoryRow,
     KeyRow,
     LogEntry,
     Position,
@@ -59,6 +61,16 @@ not incremented twice when a server function runs again for the same message.
 Each remembered increment takes about 500 bytes, and the oldest is forgotten first.
 """
 
+MAX_BRANCHES = 256
+"""How many branches of its history a store remembers. A replica from an earlier one counts as diverged."""
+
+_BRANCH_PREFIX = "\0"
+"""Deleting this prefix and a name starts a branch. No client can send such a key, and for replicas of the previous
+release, the entry deletes a key that does not exist.
+"""
+
+_BRANCH_JOB = JobId(Peer("branches-of-the-history"), 0, 0)
+
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
@@ -80,6 +92,7 @@ class StoreContent:
         """A counter that increases each time the store loses its data and starts again empty."""
         self.position = Position()
         """The log position of the last entry that was applied."""
+        self.branches: tuple[Branch, ...] = ()
         self.items = StoreItems()
         """The keys and their values. Code outside this class must treat this attribute as read-only."""
         self._expiries = Expiries()
@@ -128,6 +141,37 @@ class StoreContent:
     def empty(cls, epoch: int) -> StoreContent:
         return cls.from_rows([PositionRow(epoch, Position(epoch, 0))])
 
+    def continued(self, epoch: int, term: int, branch: str) -> StoreContent:
+        """Return a copy of this content that begins a new branch in the given epoch and term."""
+        items, rest = self.snapshot()
+        position = PositionRow(epoch, Position(term, self.version))
+        store = self.from_rows([*rest, self._with_branch(self.version, branch), position])
+        store.items = items
+        return store
+
+    def branch_entry(self, term: int, name: str) -> LogEntry:
+        """Return the log entry that begins a new branch, which other replicas can follow without a snapshot."""
+        version = self.version + 1
+        request = StoreRequest(Op.DELETE, _BRANCH_PREFIX + name)
+        return LogEntry(Position(term, version), request, _BRANCH_JOB, version, floor=version)
+
+    def _with_branch(self, start: int, name: str) -> HistoryRow:
+        return HistoryRow((*self.branches, Branch(start, name))[-MAX_BRANCHES:])
+
+    def branch_at(self, version: int) -> str:
+        """Return the name of the branch that a version is on, or "" if it is before the first one."""
+        for start, name in reversed(self.branches):
+            if start <= version:
+                return name
+        return ""
+
+    def shares_history(self, epoch: int, version: int, branch: str | None) -> bool:
+        """Whether this history includes every acknowledged write of a replica that is at `version` on `branch`.
+
+        The previous release knows no branches, so only the epoch counts if the replica or this content is from there.
+        """
+        return epoch == self.epoch and (branch is None or not self.branches or branch == self.branch_at(version))
+
     @property
     def version(self) -> int:
         return self.position.version
@@ -151,6 +195,8 @@ class StoreContent:
             for job, replies in self._replies.items()
             for sequence, reply in replies.items()
         ]
+        if self.branches:
+            rest.append(HistoryRow(self.branches))
         rest.append(PositionRow(self.epoch, self.position))
         return self.items.copy(), rest
 
@@ -175,6 +221,9 @@ class StoreContent:
                 before = PositionRow(self.epoch, self.position)
                 self.epoch, self.position = epoch, position
                 return before
+            case HistoryRow(branches):
+                self.branches, previous = branches, self.branches
+                return HistoryRow(previous)
 
     def _put_reply(self, job: JobId, sequence: int, reply: Reply | None) -> ReplyRow:
         replies = self._replies.setdefault(job, {})
@@ -367,7 +416,8 @@ class StoreContent:
                 return self._set(value, self._ok_reply(key, version)._replace(size=len(value)))
             case Op.DELETE:
                 if self.items.get(key) is None:
-                    return Reply(Code.MISSING, key=key, version=version, epoch=self.epoch), [], ()
+                    rows: list[Row] = [self._with_branch(version, key[1:])] if key.startswith(_BRANCH_PREFIX) else []
+                    return Reply(Code.MISSING, key=key, version=version, epoch=self.epoch), rows, ()
                 return self._ok_reply(key, version), [self._row(key, None)], (WriteResult(version, "delete", key),)
             case Op.DROP:
                 items = self.items.with_prefix(key)

@@ -88,7 +88,6 @@ class StoreNode:
         own_instance: Instance,
         reports: ServerNode,
         cluster: str,
-        key: str,
         inner_watches_siblings: bool = False,
         inner_publishes_role: bool = False,
         denial_reason: Callable[[Header], str] | None = None,
@@ -104,10 +103,13 @@ class StoreNode:
         self.primary: Primary | None = None
         """The object that acts as the store's primary while this instance is the leader, and None at other times."""
         self.leadership = Leadership()
+        self.is_frozen = False
+        """Whether the replica takes no more writes, because it is being saved. The saved copy then has every
+        acknowledged write for as long as the registry lists this replica.
+        """
         self._codec = codec
         self._instance = own_instance
         self._cluster = cluster
-        self._key = key
         self._inner_watches_siblings = inner_watches_siblings
         self._inner_publishes_role = inner_publishes_role
         self._route = (Stage(own_instance.server, COPY),)
@@ -151,7 +153,7 @@ class StoreNode:
             or (type(event) is ControlReceived and type(event.control) in (Done, LiveReport))
         ):
             return self.filter_inner_effects(self.inner.handle(event, now), now)  # the store is not involved
-        effects = [] if self.leadership.is_valid(now) else self._step_down()
+        effects = [] if self.leadership.is_valid(now) and not self.is_frozen else self._step_down()
         effects += self._dispatch(event, now)
         if self.primary is not None:
             effects += self._advance_primary(self.primary, now)
@@ -186,6 +188,7 @@ class StoreNode:
                         event.revision,
                         registry_lost_data=event.registry_lost_data,
                         registry_just_started=event.registry_just_started,
+                        awaited_replica=event.awaited_replica,
                     )
             case ReplicaSetWritten():
                 if self.primary is not None:
@@ -223,7 +226,7 @@ class StoreNode:
         return self.primary is not None and self.primary.is_being_copied
 
     def closing_record(self) -> StoreRecord | None:
-        """If the store's data will be lost when this instance exits, return a registry record that marks the store as
+        """If this primary has the store's only replica, in memory, return a registry record that marks the store as
         closed. Otherwise, return None.
         """
         primary = self.primary
@@ -282,14 +285,13 @@ class StoreNode:
     def _on_elected(self, event: Elected, now: int) -> list[Effect]:
         if not self.leadership.renew(event.term, event.until, now):
             return []
-        if self.primary is not None and self.primary.term == event.term:
+        if self.is_frozen or (self.primary is not None and self.primary.term == event.term):
             return []
         effects = self._step_down()
         self.primary = Primary(
             self.replica,
             own_instance=self._instance,
             cluster=self._cluster,
-            key=self._key,
             term=event.term,
             last_number=self._last_number,
             undecided=self._undecided,
@@ -426,6 +428,8 @@ class StoreNode:
                     self._send_answer(peer, header, sequence, self.replica.chunk(command.term, command.number)),
                 ]
             case Append() | SnapshotChunk():
+                if self.is_frozen:
+                    return effects
                 self.replica.apply_command(command)
         self._unacknowledged.append((peer, header, sequence))
         return effects

@@ -13,7 +13,7 @@ from typing import Iterator
 from palm.core.store.key_value import StoreContent
 from palm.core.store_data.append_buffer import append_buffer_bytes
 from palm.core.store_data.items import BLOCK_KEYS, Block
-from palm.core.store_data.rows import CallerRow, ExpiryRow, KeyRow, Position, PositionRow, ReplyRow, Row
+from palm.core.store_data.rows import CallerRow, ExpiryRow, HistoryRow, KeyRow, Position, PositionRow, ReplyRow, Row
 
 CHUNK_ROWS = BLOCK_KEYS
 
@@ -82,4 +82,6 @@ def _deletion_of(row: Row) -> Row:
             return CallerRow(job, None)
         case ExpiryRow():
             return row._replace(at_ms=0)
+        case HistoryRow():
+            return HistoryRow(())
     return PositionRow(0, Position())  # never deleted, because every replica has one

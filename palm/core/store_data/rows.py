@@ -117,7 +117,24 @@ class PositionRow(NamedTuple):
     position: Position
 
 
-Row = KeyRow | DroppedRange | ReplyRow | CallerRow | ExpiryRow | PositionRow
+class Branch(NamedTuple):
+    """A part of a store's history, from the version `start` until the next branch.
+
+    A primary starts a branch if it cannot know that it has every acknowledged write. Positions alone cannot show which
+    replicas have writes that it lacks, because terms and epochs repeat after the registry has lost its data.
+    """
+
+    start: int
+    name: str
+
+
+class HistoryRow(NamedTuple):
+    """A row with the branches of the store's history, oldest first. Without branches, the row is deleted."""
+
+    branches: tuple[Branch, ...]
+
+
+Row = KeyRow | DroppedRange | ReplyRow | CallerRow | ExpiryRow | PositionRow | HistoryRow
 
 
 class StoreMember(NamedTuple):
@@ -135,9 +152,15 @@ class StoreRecord(NamedTuple):
     """The set of in-sync replicas of a store, as recorded in the registry.
 
     This record corresponds to the replica group configuration in the PacificA protocol (Lin et al., 2008). `closed` is
-    true if the store's last replica was shut down deliberately and kept no data.
+    true if the store's last replica was in memory, and was shut down deliberately.
     """
 
     epoch: int
     members: tuple[StoreMember, ...]
     closed: bool = False
+    saved: str = ""
+    """The name of the saved copy with the last state if the store is closed, or else of the one that it used."""
+
+    def names_as_last_state(self, name: str) -> bool:
+        """Whether the copy that the replica `name` saved at its exit has every acknowledged write."""
+        return name == self.saved if self.closed else any(member.copy == name for member in self.members)

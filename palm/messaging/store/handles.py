@@ -26,6 +26,11 @@ def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
     return store._run_steps(lambda wake: store._operations.changes(wake, prefix, after))
 
 
+def give_up_replicas(store: Store) -> None:
+    """Have a store continue without the replicas that it is waiting for. Raises StoreRefused if it is not waiting."""
+    store._run_steps(store._operations.give_up)
+
+
 RunSteps = Callable[[Callable[[Wake], Steps[Any]]], Any]
 """A function that drives a `Steps` generator, and returns its result or an awaitable of that result."""
 
@@ -57,7 +62,7 @@ class Store(_StoreBase):
 
     Replacing a value also replaces its `ttl`, but `append` and `increment` keep it, so a counter expires `ttl` seconds
     after its first increment. The leader measures expiry from the wall clock at its election. Expiry times survive a
-    failover, and also a restart if you use `--db`.
+    failover and a restart.
 
     Example:
         store = client.store("guests")

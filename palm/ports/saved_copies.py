@@ -1,0 +1,45 @@
+"""The interface to the folder in which a server's last instance saves a store that it has kept in memory.
+
+`palm.net.saved_copies` implements it with files, and `palm.sim.storage` in the simulator. Several processes may use one
+folder at a time. Nothing exists on disk until the first copy is written.
+"""
+
+from __future__ import annotations
+
+from typing import AsyncIterator, NamedTuple, Protocol
+
+from palm.ports.storage import Changes
+
+
+class CopyFile(NamedTuple):
+    """A saved copy of the store at `version`, written by the replica `name`."""
+
+    version: int
+    name: str
+    path: str
+    is_outdated: bool = False
+
+
+class SavedCopies(Protocol):
+    """The saved copies of one server's store."""
+
+    def find(self) -> list[CopyFile]:
+        """Return the complete copies, with the highest version first."""
+
+    async def write(self, name: str, version: int, records: Changes) -> CopyFile:
+        """Save a copy atomically and durably. Raises StorageError, after which nothing has been saved."""
+
+    def read(self, copy: CopyFile) -> AsyncIterator[list[tuple[bytes, bytes]]]:
+        """Yield a copy's records in chunks, in the order in which they were written.
+
+        Raises StorageError if the copy is missing or damaged, or could not be removed after its use.
+        """
+
+    def claim(self, copy: CopyFile) -> bool:
+        """Return True unless another running process has claimed the copy. A claim does not stop anybody's `read`."""
+
+    def mark_outdated(self, copy: CopyFile) -> None:
+        """Keep the copy, but have `find` report it as outdated from now on."""
+
+    def remove(self, copy: CopyFile) -> bool:
+        """Delete the copy durably, and return whether it still existed."""
