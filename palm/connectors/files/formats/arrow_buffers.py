@@ -31,13 +31,16 @@ def array_of(values: list[Any], arrow_type: Any) -> Any:
     return pyarrow.array(values, arrow_type) if array is None else array
 
 
-def plain_array(values: list[Any], arrow_type: Any) -> Any:
-    """Like `array_of`, but return None unless the type is a usual one, and certainly holds each value unchanged."""
+def plain_array(values: list[Any], arrow_type: Any, *, is_optional: bool = True) -> Any:
+    """Like `array_of`, but return None unless the type is a usual one, and certainly holds each value unchanged.
+
+    Without `is_optional`, no value may be None.
+    """
     cls = Decimal if pyarrow.types.is_decimal128(arrow_type) else _CLASSES.get(arrow_type)
     if cls is None:
         return None
-    is_valid = bytes(map(is_not, values, repeat(None)))
-    if not any(is_valid):
+    is_valid = bytes(map(is_not, values, repeat(None))) if is_optional else b"\1" * len(values)
+    if 1 not in is_valid:
         return pyarrow.nulls(len(values), arrow_type)
     validity = None
     if 0 in is_valid:

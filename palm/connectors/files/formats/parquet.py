@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_left
 from decimal import Decimal
 from functools import cached_property
+from itertools import accumulate
 from typing import Any, BinaryIO, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
@@ -100,19 +102,24 @@ class ParquetRows:
         self._columns = _Columns(self._schema, job_types.payload)
         self.types = self._columns.types | {names[name]: None for name in self._file.untyped_columns}
         self.nanosecond_times = self._columns.nanosecond_times
-        self._records: Iterator[bytes | Unreadable] | None = None
+        self._runs: Iterator[list[Any]] | None = None
+        self._unread: list[Any] = []
+        """The rest of the latest of the `_runs`."""
         self._chunks: Any = None
 
     def read(self, count: int, size_bytes: int) -> Block:
-        if self._records is None:
-            self._records = self._encode_rows()
-        records = {}
-        for record in self._records:
-            records[self._next_row] = record
-            size_bytes -= len(record if isinstance(record, bytes) else record.raw)
-            if len(records) == count or size_bytes <= 0:
-                break
-        return Block.of(records)
+        if self._runs is None:
+            self._runs = self._encode_rows()
+        records: list[bytes | Unreadable] = []
+        while len(records) < count and size_bytes > 0 and (run := self._unread or next(self._runs, [])):
+            sizes = [len(run[0].raw)] if isinstance(run[0], Unreadable) else map(len, run[: count - len(records)])
+            totals = list(accumulate(sizes))
+            taken = min(len(totals), bisect_left(totals, size_bytes) + 1)
+            records += run[:taken]
+            self._unread = run[taken:]
+            self._next_row += taken
+            size_bytes -= totals[taken - 1]
+        return Block(range(self._next_row - len(records) + 1, self._next_row + 1), records)
 
     def read_chunk(self, chunk_rows: int, size_bytes: int, stop_row: int | None = None) -> Any:
         """Return the next rows as an Arrow table, or None at the end of the file. The table ends at the next multiple
@@ -162,20 +169,19 @@ class ParquetRows:
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
         return self._job_types.encode_row(self._columns.with_objects(row))
 
-    def _encode_rows(self) -> Iterator[bytes | Unreadable]:
+    def _encode_rows(self) -> Iterator[list[Any]]:
+        """Yield runs of payloads. An `Unreadable` is a run of its own."""
         for batch in self._batches(_BATCH_ROWS):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)
             self._recent_end = self._next_row + len(batch)
             columns = _cells_by_name(batch)
-            records: Iterable[bytes | Unreadable]
-            records = self._encode_together(batch, columns) or self._encode_each(batch, columns)
+            together = self._encode_together(batch, columns)
+            runs: Iterable[list[Any]] = [together] if together else ([one] for one in self._encode_each(batch, columns))
             if self._chunk and self.nanosecond_times:  # these sizes decide where the chunks of a stored range end
-                records = map(self.without_nanoseconds, records)
-            for record in records:
-                self._next_row += 1
-                yield record
+                runs = (list(map(self.without_nanoseconds, run)) for run in runs)
+            yield from runs
 
     @cached_property
     def _record_class(self) -> Callable[..., Any] | None:

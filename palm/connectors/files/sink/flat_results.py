@@ -89,8 +89,8 @@ def _to_array(values: list[Any], field: FlatType, column_type: ColumnType, arrow
     """Raises ValueError unless the values fit."""
     if issubclass(field.scalar_class, Enum | UUID):
         values = msgspec.to_builtins(values)
-    # `plain_array` checks the values itself, so only the types need to match.
-    if _fits((), column_type, arrow_type) and (array := plain_array(values, arrow_type)) is not None:
+    has_type = _fits((), column_type, arrow_type)  # `plain_array` checks the values itself
+    if has_type and (array := plain_array(values, arrow_type, is_optional=field.is_optional)) is not None:
         return array
     if not _fits(values, column_type, arrow_type):
         raise ValueError("the values would change the column's type")
