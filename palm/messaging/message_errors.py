@@ -31,7 +31,7 @@ from palm.wire.failure import decode_failure
 def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmError:
     """Return the exception for a message that ended without a result."""
     error: PalmError
-    route_text = " -> ".join(map(str, route))
+    route_text = "" if status == Status.FAILED else " -> ".join(map(str, route))
     if status == Status.FAILED:
         error = _error_of_failure(payload, route)
     elif status == Status.EXPIRED:
