@@ -37,6 +37,8 @@ def check_status(status: object) -> None:
 
 def encode_details(details: object) -> str:
     """Return the details as JSON. Raises ValueError if they are not a JSON value, or are past a limit."""
+    if details is None:  # the usual case, and `json` would build an encoder for these options
+        return "null"
     try:
         text = json.dumps(details, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
     except (TypeError, ValueError, RecursionError) as error:
