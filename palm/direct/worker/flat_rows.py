@@ -93,7 +93,7 @@ def generated(rows, work, invocation, cells, outcomes):
             if outcome is None:
                 kept, outcome = context.run(finish, invocation, index, record)
             is_interruptible = False
-        except BaseException as error:
+        except BaseException as error:  # as in `Runner.run_each`
             is_interruptible = False
             kept, outcome = (), context.run(error_outcome, invocation, index, work.tries, error)
         work.returned_index = index
