@@ -66,7 +66,9 @@ class SavedStore:
             await self._mirror.start()
 
     def _on_record_change(self, key: str, value: bytes | None) -> None:
-        self.review(None if value is None else decode_store(value))
+        # Later copies are those of exiting replicas, which remove their own if another one has closed the store.
+        if self._node.replica.saved is not None:
+            self.review(None if value is None else decode_store(value))
 
     async def load(self, record: StoreRecord | None) -> None:
         """Load the copy that has the store's last state according to `record`, unless there is none or it is loaded."""

@@ -74,7 +74,7 @@ def test_store_is_saved_at_the_stop_and_used_up_after_the_start(served: Cluster,
         server.wait_for("serves at", workers)
         assert increment(served) == count and not saved_files()
         stop(server)
-        assert "lost" not in server.output and "not loaded" not in server.output
+        assert "is lost" not in server.output and "not loaded" not in server.output
         assert ("is restored from" in server.output) == (count > 1)
         if not options:
             [saved] = saved_files()

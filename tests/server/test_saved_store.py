@@ -100,8 +100,9 @@ class Restarts(RuleBasedStateMachine):
 
     @rule(data=st.data(), gap_s=GAPS_S)
     def restart_all(self, data: st.DataObject, gap_s: float) -> None:
-        before = self.shelf.files
+        before, warnings = self.shelf.files, self.shelf.logged("is not loaded")
         self.shelf.stop(data.draw(st.permutations(self.instances)), gap_s)
+        assert all(any(path in line for path in before) for line in self.shelf.logged("is not loaded")[len(warnings) :])
         [saved] = set(self.shelf.files) - set(before)
         assert len(self.shelf.logged(f"is saved in {saved}")) == 1
         self.shelf.start(self.instances)
