@@ -25,6 +25,8 @@ An *ending* is a message's results or its error. A commit holds three kinds of t
     retried    `_retried`                 a message that had failed, and is no longer counted in its chunk
     emitted    `_emitted`                 no message, but a window or a reduction
 
+First endings may also come as a `ResultBlock`, which stays whole in the journal and in the outbox.
+
 A commit can have tens of thousands of endings, so they are kept in parallel lists, and handled by slices and `map`.
 See docs/internals/journal.md.
 """
@@ -38,13 +40,15 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, chain, compress, repeat
+from operator import attrgetter
 from typing import Any, NamedTuple, Sequence
 
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
+from palm.named_jobs.blocks.results import ResultBlock
 from palm.named_jobs.connector import Connector, Output
 from palm.named_jobs.data_warnings import save_warnings
 from palm.named_jobs.isolation import trace_deferred_violation, write_isolating_rejections
-from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.jobs import JobInfo, mark_as_having_blocks
 from palm.named_jobs.outbox import output_id
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.pruning import allow_pruning
@@ -57,6 +61,7 @@ from palm.named_jobs.records import (
     ledger_column_for,
     pack,
     pack_error,
+    pack_payloads,
     results_of,
     select_ids,
 )
@@ -138,6 +143,12 @@ class Commit:
         self._retried = self._take_retried()
         """The endings of retried messages by sequence number, in ascending order. They are not in `_endings`."""
         self._by_chunk = self._group_by_chunk()
+        self._blocks = sorted((block for progress in self._progress for block in progress.blocks), key=_first_of)
+        self._blocks_by_chunk = self._group_blocks()
+        self._ended_by_chunk = Counter({start: part.stop - part.start for start, part in self._by_chunk.items()})
+        """The number of first endings of each chunk."""
+        for start, blocks in self._blocks_by_chunk.items():
+            self._ended_by_chunk[start] += sum(block.succeeded for block in blocks)
         self._has_sinks = bool(claim.journal_sinks or claim.external_sinks)
         self._can_replay = not (shared.threads.pending_opens or shared.threads.is_draining)
         """Whether the sinks are open, and their writers are not about to finish."""
@@ -146,6 +157,8 @@ class Commit:
             if not self._has_single_results:
                 results = list(chain.from_iterable(map(results_of, results)))
             shared.traits.types.add_results(results)
+            for block in self._blocks:
+                shared.traits.types.add_results(block.payloads())
         self._types = shared.traits.types.dump()
         self._arrow_types = shared.traits.types.arrow_types
         self._warnings = shared.traits.types.warnings.unsaved()
@@ -175,6 +188,8 @@ class Commit:
         self._shared.traits.types.save(tx, self._id, self._types)
         self._shared.traits.types.save_arrow_types(tx, self._id, self._arrow_types)
         save_warnings(tx, self._id, self._warnings)
+        if self._blocks or self._unsaved is not None and self._unsaved.raw:
+            mark_as_having_blocks(tx, self._id)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
         rejected = self._write_sinks(tx)
@@ -201,9 +216,10 @@ class Commit:
         """Make the effects visible to the other threads. Call this once, after the transaction has committed."""
         shared, claim = self._shared, self._claim
         with shared.threads.changed:
-            for start, part in self._by_chunk.items():
+            for start, ended in self._ended_by_chunk.items():
                 chunk = shared.open_messages.chunks[start]
-                chunk.remaining -= part.stop - part.start
+                chunk.remaining -= ended
+                assert chunk.remaining >= 0, f"a message of the chunk at {start} has ended twice"
                 if not chunk.remaining:
                     del shared.open_messages.chunks[start]
             for sequence in self._retried:
@@ -266,7 +282,8 @@ class Commit:
         now, previous = time.time(), json.dumps(self._claim.position)
         for chunk in self._chunks:
             ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)  # numbered ids can be computed again
-            row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.type_codes, chunk.payloads))]
+            data = pack_payloads(chunk.type_codes, chunk.payloads)
+            row = [self._id, chunk.start, chunk.sequences.stop, now, ids, data]
             tx.defer("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
             if chunk.records:
                 records = pack(chunk.records)
@@ -278,7 +295,7 @@ class Commit:
         for sequence, reason in self._unsaved.unreadable.items():
             errors[sequence] = error = UnreadableRecord(reason)
             error.sequence = sequence
-        self._write_failures(tx, errors, "final", counts)  # "final", because there is no payload to retry
+        self._write_failures(tx, errors, counts)
 
     def _readable(self, chunk: Chunk) -> Sequence[int]:
         """Return the sequence numbers of the chunk's messages that can be sent."""
@@ -319,6 +336,13 @@ class Commit:
             groups[start], index = slice(index, stop), stop
         return groups
 
+    def _group_blocks(self) -> dict[int, list[ResultBlock]]:
+        groups: dict[int, list[ResultBlock]] = {}
+        starts = list(self._shared.open_messages.chunks) if self._blocks else []
+        for block in self._blocks:
+            groups.setdefault(starts[bisect_right(starts, block.first) - 1], []).append(block)
+        return groups
+
     def _write_outcomes(self, tx: Transaction, rejected: dict[int, PalmError], counts: Counter[str]) -> None:
         """Store the endings. The messages in `rejected` count as failed, although they have results."""
         shared, retried = self._shared, self._retried
@@ -330,9 +354,9 @@ class Commit:
 
         # The slices are copies, so appending to them leaves the pending work unchanged.
         groups = {start: (self._sequences[part], self._endings[part]) for start, part in self._by_chunk.items()}
-        # Close chunks before the retried messages are added, because `remaining` does not count those.
-        for start, (sequences, _) in groups.items():
-            if len(sequences) == shared.open_messages.chunks[start].remaining:
+        for start, ended in self._ended_by_chunk.items():
+            groups.setdefault(start, ([], []))
+            if ended == shared.open_messages.chunks[start].remaining:
                 tx.defer("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
         for sequence, ending in retried.items():
             sequences, endings = groups.setdefault(shared.open_messages.retrying[sequence].start, ([], []))
@@ -347,18 +371,18 @@ class Commit:
             if errors:
                 has_succeeded = [sequence not in errors for sequence in sequences]
                 sequences, endings = list(compress(sequences, has_succeeded)), list(compress(endings, has_succeeded))
-            if sequences:
-                data = pack((sequences, endings))
+            if sequences or start in self._blocks_by_chunk:
+                data = pack((sequences, endings, *self._blocks_by_chunk.get(start, ())))
                 tx.defer("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
-        counts["delivered"] = len(self._endings) + len(retried) - len(errors)
-        self._write_failures(tx, errors, "failed", counts)
+        counts["delivered"] = self._ended_by_chunk.total() + len(retried) - len(errors)
+        self._write_failures(tx, errors, counts)
         if self._emitted:
             save_emitted(tx, self._id, self._number, self._emitted)
 
-    def _write_failures(self, tx: Transaction, errors: dict[int, PalmError], state: str, counts: Counter[str]) -> None:
+    def _write_failures(self, tx: Transaction, errors: dict[int, PalmError], counts: Counter[str]) -> None:
         if errors:
             rows = [
-                (self._id, sequence, state, ledger_column_for(error), pack_error(error))
+                (self._id, sequence, _state_for(error), ledger_column_for(error), pack_error(error))
                 for sequence, error in errors.items()
             ]
             tx.executemany("INSERT INTO palm_failures VALUES (?, ?, ?, ?, ?)", rows)
@@ -460,7 +484,7 @@ class Commit:
                     for (sink,) in tx.execute(delete_sql, [self._id, message.sequence]):
                         rejected_by[sink].add(message.sequence)
         # The inputs from this message on are not pruned while the row exists, because a sink may still reject them.
-        lowest = min([*self._retried, *self._sequences[:1]], default=None)
+        lowest = min([*self._retried, *self._sequences[:1], *map(_first_of, self._blocks[:1])], default=None)
         is_same_for_all_sinks = not (already_queued or replays)
         data = b""
         for index in self._claim.external_sinks:
@@ -497,6 +521,9 @@ class Commit:
             messages = [message for message in messages if results_of(message.results)]
         if ranks and (self._retried or self._emitted):  # the results of a partly failed message belong among the others
             messages.sort(key=MessageResults.all_ranks)
+        if blocks := [block for block in self._blocks if block.has_results]:
+            messages += [MessageResults(block.first, self._claim.job.prefix, (), block=block) for block in blocks]
+            messages.sort(key=attrgetter("sequence"))
         return messages
 
 
@@ -516,6 +543,15 @@ def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
     return JobTakenOver(f"the job {job.name!r} was deleted while it was running")
 
 
+def _first_of(block: ResultBlock) -> int:
+    return block.first
+
+
+def _state_for(error: PalmError) -> str:
+    """Return the state of a new failure. An unreadable record has no payload that a retry could send."""
+    return "final" if isinstance(error, UnreadableRecord) else "failed"
+
+
 def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
     """Return the sequence numbers of all finished messages in ascending order, and their endings."""
     sequences, endings = list[int](), list[Ending]()
@@ -533,7 +569,7 @@ def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
 
 def _form_of(reports: list[Progress], default: StringForm) -> StringForm:
     """Return the encoding of string results. A report without results does not know it."""
-    return next((progress.form for progress in reports if progress.endings or progress.emitted), default)
+    return next((report.form for report in reports if report.endings or report.emitted or report.blocks), default)
 
 
 def _chunks_of(unsaved: UnsavedInputs, first: int, prefix: str) -> list[Chunk]:
@@ -541,8 +577,10 @@ def _chunks_of(unsaved: UnsavedInputs, first: int, prefix: str) -> list[Chunk]:
     payloads, type_codes = unsaved.payloads, "".join(unsaved.type_codes)
     chunks, index = [], 0
     while index < len(payloads):
-        chunk_payloads = payloads[index : index + CHUNK_MESSAGES]
-        if sum(map(len, chunk_payloads)) > CHUNK_BYTES:
+        raw = unsaved.raw.get(first + index)
+        stop = min([index + CHUNK_MESSAGES, *(start - first for start in unsaved.raw if start > first + index)])
+        chunk_payloads: Any = raw or payloads[index:stop]
+        if raw is None and sum(map(len, chunk_payloads)) > CHUNK_BYTES:
             # Include the payload that reaches the limit, so that a chunk is never empty.
             total_sizes = list(accumulate(map(len, chunk_payloads)))
             chunk_payloads = chunk_payloads[: bisect_left(total_sizes, CHUNK_BYTES) + 1]

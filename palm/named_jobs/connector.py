@@ -425,6 +425,22 @@ class FileConnector(Connector):
         """Return the errors of results that `write` rejects before it changes anything, by index. It may miss some."""
         return {}
 
+    @property
+    def _palm_takes_tables(self) -> bool:
+        """Whether this is an open sink that has `_palm_write_tables`."""
+        return False
+
+    def _palm_table_schema(self, sample: Output) -> bytes | None:
+        """Return the serialized Arrow schema that such a sink has, or that it will probably get, given some results."""
+        return None
+
+    def _palm_write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
+        """Like `write`, with Arrow streams to insert before the results with these indexes.
+
+        Returns False, and changes nothing, unless all streams have the schema that the other results lead to.
+        """
+        return False
+
 
 def is_one_file(sink: Sink) -> bool:
     return isinstance(sink, FileConnector) and sink.is_one_file

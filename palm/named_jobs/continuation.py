@@ -20,13 +20,10 @@ from palm.named_jobs.connector import Connector, Continues
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.incremental_runs import record_finish
 from palm.named_jobs.job_records import JobRecords, has_key_sql
-from palm.named_jobs.jobs import JobInfo, find_job
+from palm.named_jobs.jobs import CONTINUED_SUFFIX, JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.stored_records import RecordKind
 from palm.ports.journal import Transaction
-
-CONTINUED_SUFFIX = " (continued by another job)"
-"""Follows the description of the source of a job that reads no more files."""
 
 NEW_FOLDER = "start a new job in a new folder"
 

@@ -88,7 +88,7 @@ def write_isolating_rejections(
     parts = [_Part(id, messages)]
     while parts:
         part = parts.pop()
-        output = _output_of(part.output_id, part.messages, form, traits)
+        output = output_of(part.output_id, part.messages, form, traits)
         try:
             write(output)
         except ResultRejected as error:
@@ -194,7 +194,7 @@ def _suspected_message(messages: Sequence[MessageResults], error: ResultRejected
     return messages[bisect_right(result_ends, result_index)]
 
 
-def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, traits: RouteTraits) -> Output:
+def output_of(id: str, messages: Sequence[MessageResults], form: StringForm, traits: RouteTraits) -> Output:
     ids = [message.id for message in messages]
     sequences: list[Any] = [message.sequence for message in messages]
     payloads: list[Any] = [message.results for message in messages]

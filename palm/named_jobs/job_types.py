@@ -76,6 +76,7 @@ class JobTypes:
         lost: The columns in which the functions have returned decimals or times without a hint, during this run. This
             dict is also replaced and never changed.
         has_pairs: Whether the results are the pairs of a map-reduce.
+        max_raw_payload_bytes: The job's limit on a payload if its source may return `RawRows`, and otherwise 0.
         warnings: The job's warnings about its data.
         frames: The differences from pandas that the source and the sinks have found.
     """
@@ -88,6 +89,7 @@ class JobTypes:
         self.saved_arrow_types = self.arrow_types
         self.lost: dict[ColumnPath, LostType] = {}
         self.has_pairs = False
+        self.max_raw_payload_bytes = 0
         self.warnings = DataWarnings()
         self.frames = FrameWarnings()
         self._warned_sinks: set[str] = set()
@@ -161,10 +163,6 @@ class JobTypes:
     def is_known_to_take_tables(self) -> bool:
         """Like `takes_tables`, but False if the answer would need a request to the server."""
         return 0 in self._columns and self.takes_tables()
-
-    def is_known_to_be_python(self) -> bool:
-        """Whether the first server has described its function, as only those in Python do. This sends no request."""
-        return self._columns.get(0) is not None
 
     def returns_tables(self) -> bool:
         """Whether the hints say that every result is a table or an array. It needs `fetch_result`."""

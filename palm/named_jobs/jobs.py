@@ -46,6 +46,14 @@ OLD_OUTPUT_STAYS = (
 DIRECT_PREFIX = "direct "
 """Precedes the description of a direct job's source."""
 
+CONTINUED_SUFFIX = " (continued by another job)"
+"""Follows the description of the source of a job that reads no more files."""
+
+_BLOCKS_MARK = " (in blocks)"
+"""Follows the stored description of the source once a job has stored a block, which release 0.16.0 cannot read. That
+release then takes the source for a changed one, and refuses to continue the job. `JobInfo` leaves it out.
+"""
+
 _FAILED_KEYS = (
     f"coalesce((SELECT failures FROM palm_emitted WHERE job = palm_jobs.id AND number = {FAILED_RESULTS_NUMBER}), 0)"
 )
@@ -401,6 +409,16 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
     return _info_of(rows[0], now) if rows else None
 
 
+def mark_as_having_blocks(tx: Transaction, job: int) -> None:
+    update = "UPDATE palm_jobs SET source = source || ? WHERE id = ? AND source NOT LIKE ?"
+    tx.defer(update, [_BLOCKS_MARK, job, f"%{_BLOCKS_MARK}"])
+
+
+def _without_blocks_mark(stored: str) -> str:
+    source = stored.removesuffix(CONTINUED_SUFFIX)
+    return source.removesuffix(_BLOCKS_MARK) + stored.removeprefix(source)
+
+
 def find_by_tokens(tx: Transaction, tokens: Collection[str], now: float) -> list[JobInfo]:
     """Return those of the jobs that still exist, oldest first."""
     marks = ", ".join("?" * len(tokens))
@@ -411,6 +429,7 @@ def find_by_tokens(tx: Transaction, tokens: Collection[str], now: float) -> list
 def _info_of(row: Row, now: float) -> JobInfo:
     name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, share, *rest = row
     descriptions, failed_results, sent, *ended = rest
+    source = _without_blocks_mark(source)
     sent = max(0, sent)  # see `continuation.pin`
     if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"

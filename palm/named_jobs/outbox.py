@@ -5,20 +5,21 @@ from __future__ import annotations
 from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from typing import Iterator
 
 import msgspec
 
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink, is_one_file, replaces_folder
-from palm.named_jobs.isolation import split_rejected, write_isolating_rejections
+from palm.named_jobs.isolation import output_of, split_rejected, write_isolating_rejections
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
-from palm.named_jobs.records import pack, pack_error
+from palm.named_jobs.records import pack, pack_error, results_of
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.run_state import RouteTraits
 from palm.named_jobs.table_results import writes_tables_as_rows
@@ -35,6 +36,9 @@ MAX_TABLE_OUTPUT_BYTES = 32 << 20
 """The size limit for tables that go to files. A write waits for up to two commits before it begins, so it must cover
 several to keep up.
 """
+
+MAX_BLOCK_OUTPUT_BYTES = 8 << 20
+"""The size limit for blocks whose tables the workers have made. The fixed cost of a file would otherwise dominate."""
 
 MAX_UPLOAD_OUTPUT_BYTES = 16 << 20
 """The size limit for results that each become an object in a bucket. Only the uploads of one write overlap."""
@@ -93,6 +97,7 @@ class OutboxWriter:
         self._key = [job.id, index]
         self._sink = sink
         self._is_repeating = False
+        self._has_written = False
 
     def run(self, context: JobContext) -> None:
         sink = hooks_of(self._sink)
@@ -119,7 +124,7 @@ class OutboxWriter:
             if not outbox_bytes[index]:
                 self._outcome_queue.flush()
                 return
-            self._threads.wait(lambda: outbox_bytes[index] >= MAX_OUTPUT_BYTES or self._threads.is_draining, linger_s)
+            self._threads.wait(lambda: outbox_bytes[index] >= self._full_bytes or self._threads.is_draining, linger_s)
             last_commit = self._journal.transact(partial(self._choose_last_commit, written_commit), read_only=True)
             self._outcome_queue.record(Progress(write=partial(self._seal, last_commit)))
             self._outcome_queue.flush()
@@ -129,21 +134,51 @@ class OutboxWriter:
         rows = self._journal.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
         if rows:
             messages = list(chain.from_iterable(_unpack_messages(data) for _, data in rows))
-            rejected = write_isolating_rejections(
-                self._write_output,
-                output_id(last_commit),
-                messages,
-                StringForm(rows[-1][0]),
-                self._traits,
-                self._threads.warn,
-                partial(self._drop_unstorable, last_commit, messages),
-            )
+            form = StringForm(rows[-1][0])
+            rejected = []
+            if not self._write_with_tables(output_id(last_commit), messages, form):
+                if any(map(attrgetter("block"), messages)):
+                    messages = list(chain.from_iterable(map(MessageResults.expanded, messages)))
+                rejected = write_isolating_rejections(
+                    self._write_output,
+                    output_id(last_commit),
+                    messages,
+                    form,
+                    self._traits,
+                    self._threads.warn,
+                    partial(self._drop_unstorable, last_commit, messages),
+                )
+            self._has_written = True
             size_bytes = sum(len(data) for _, data in rows)
             self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, size_bytes, rejected)))
             with self._threads.changed:
                 self._outbox_bytes[self._index] -= size_bytes
                 self._threads.changed.notify_all()
         return last_commit
+
+    @property
+    def _has_tables(self) -> bool:
+        return self._index == self._traits.table_sink and bool(self._traits.tables)
+
+    @property
+    def _full_bytes(self) -> int:
+        return MAX_BLOCK_OUTPUT_BYTES if self._has_tables and self._has_written else MAX_OUTPUT_BYTES
+
+    def _write_with_tables(self, id: str, messages: list[MessageResults], form: StringForm) -> bool:
+        """Write the workers' tables in place of their blocks. Returns False if the output must be written as usual."""
+        if not self._has_tables or not isinstance(self._sink, FileConnector):
+            return False
+        others: list[MessageResults] = []
+        streams: list[tuple[int, bytes]] = []
+        result_count = 0
+        for message in messages:
+            if message.block is not None and (stream := self._traits.tables.pop(message.block.first, None)):
+                streams.append((result_count, stream))
+            else:
+                others += (expanded := message.expanded())
+                result_count += sum(len(results_of(other.results)) for other in expanded)
+        write = partial(self._sink._palm_write_tables, output_of(id, others, form, self._traits), streams)
+        return bool(streams) and self._journal.retry(write)
 
     def _write_output(self, output: Output) -> None:
         try:
@@ -200,7 +235,7 @@ class OutboxWriter:
             f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
             [*self._key, written_commit, self._journal.commits],
         )
-        max_bytes = MAX_OUTPUT_BYTES
+        max_bytes = self._full_bytes
         if writes_tables_as_rows(self._traits.types, [self._sink]):
             max_bytes = MAX_TABLE_OUTPUT_BYTES
         elif isinstance(self._sink, FileConnector) and self._sink._palm_uploads_each_result:

@@ -11,6 +11,7 @@ from typing import Callable, Mapping, NamedTuple, Sequence
 
 from palm.errors import PalmError
 from palm.messaging.jobs.result_buffer import Ending as Ending
+from palm.named_jobs.blocks.results import ResultBlock
 from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
 from palm.wire.source_record import Record
@@ -22,9 +23,10 @@ class Inputs(NamedTuple):
     Attributes:
         sequences: The index of each message in the job, in ascending order.
         ids: The stable id of each message.
-        payloads: The encoded payloads.
+        payloads: The encoded payloads. Only a job with a `Dispatcher` may have `RawRows` here.
         forms: The `StringForm` of each payload, one character each, or "" if none of them is a string.
         records: The source's records of the messages (see `palm.named_jobs.source_records`).
+        unreadable: The reason for each raw row that has been parsed, and must fail instead of being sent.
     """
 
     sequences: Sequence[int]
@@ -32,6 +34,7 @@ class Inputs(NamedTuple):
     payloads: Sequence[bytes]
     forms: str = ""
     records: Mapping[int, Record] = {}
+    unreadable: Mapping[int, str] = {}
 
     def payloads_as(self, form: StringForm) -> Sequence[bytes]:
         """Return the payloads, with strings converted to the encoding `form` (plain text or JSON)."""
@@ -56,6 +59,7 @@ class Progress(NamedTuple):
             (id)` with `ON DELETE CASCADE`, so that deleting the job deletes the state.
         ranks: In a stream, the ranks of the results (see `palm.named_jobs.ranks`). The key is the sequence number of
             a message, or the id of an emitted result.
+        blocks: The results of further messages, which are not among `sequences`.
     """
 
     sequences: Sequence[int] = ()
@@ -64,6 +68,7 @@ class Progress(NamedTuple):
     form: StringForm = StringForm.OTHER
     write: Callable[[Transaction], None] | None = None
     ranks: Mapping[int | str, int | tuple[int, ...]] = {}
+    blocks: Sequence[ResultBlock] = ()
 
 
 class CaughtUp(NamedTuple):

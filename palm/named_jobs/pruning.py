@@ -10,7 +10,7 @@ from itertools import groupby, takewhile
 from typing import Iterable
 
 from palm.named_jobs.jobs import JobInfo
-from palm.named_jobs.records import NumberedIds, load_chunk, load_results, pack, unpack
+from palm.named_jobs.records import NumberedIds, load_chunk, load_results, pack, pack_payloads, unpack
 from palm.named_jobs.source_records import select_records
 from palm.ports.journal import Row, Transaction
 
@@ -72,7 +72,7 @@ def _keep_only_failures(tx: Transaction, job: JobInfo, start: int) -> None:
     for run in [list(run) for has_failed, run in groupby(chunk.sequences, failed.__contains__) if has_failed]:
         key, part = [job.id, run[0]], slice(run[0] - start, run[-1] + 1 - start)
         ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids[part])
-        data = pack((chunk.type_codes[part], chunk.payloads[part]))
+        data = pack_payloads(chunk.type_codes[part], chunk.payloads[part])
         tx.defer("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", [*key, run[-1] + 1, NEVER, ids, data])
         if records := select_records(chunk.records, run):
             tx.defer("INSERT INTO palm_input_records VALUES (?, ?, ?)", [*key, pack(records)])

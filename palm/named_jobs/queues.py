@@ -12,6 +12,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any, Callable, Sequence
 
+from palm.named_jobs.blocks.raw_rows import RawRows
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.progress import Inputs, Progress
 from palm.named_jobs.records import results_of
@@ -24,6 +25,9 @@ MAX_BACKLOG_BYTES = 32 << 20
 are waiting for a commit. The limits are large enough to buffer more than half a second of work at full throughput, so
 that the workers stay busy during a slow commit.
 """
+
+RAW_ROWS_PER_INPUT = 4
+"""How many raw rows count as one input of the backlog. They take less memory, and pass several times as fast."""
 
 MAX_TABLE_BACKLOG_BYTES = 8 << 20
 """The same for tables that are waiting for a commit. A commit copies its results several times as one value, and the
@@ -46,6 +50,8 @@ class UnsavedInputs:
     unreadable: dict[int, str] = field(default_factory=dict)
     writes: list[Callable[[Transaction], None]] = field(default_factory=list)
     """The source's own records, which must be stored together with its position."""
+    raw: dict[int, RawRows] = field(default_factory=dict)
+    """The rows for which `payloads` has placeholders, by their first sequence number."""
     position: Any = None
     is_last: bool = False
 
@@ -75,13 +81,15 @@ class InputQueue:
         """Whether the sender gets no more inputs until the next commit."""
         return self.unsaved is not None and not self.ready
 
-    def add_backlog(self, payloads: Sequence[bytes]) -> None:
-        self.backlog += len(payloads)
-        self._backlog_bytes += sum(map(len, payloads))
+    def add_backlog(self, payloads: Sequence[bytes] | RawRows) -> None:
+        count, size_bytes = _weight_of(payloads)
+        self.backlog += count
+        self._backlog_bytes += size_bytes
 
-    def remove_backlog(self, payloads: Sequence[bytes]) -> None:
-        self.backlog -= len(payloads)
-        self._backlog_bytes -= sum(map(len, payloads))
+    def remove_backlog(self, payloads: Sequence[bytes] | RawRows) -> None:
+        count, size_bytes = _weight_of(payloads)
+        self.backlog -= count
+        self._backlog_bytes -= size_bytes
 
     def put_committed(self, inputs: Inputs) -> None:
         """Queue inputs that are already in the journal. This blocks while the queue is full."""
@@ -106,6 +114,13 @@ class InputQueue:
             if was_reader_paused or self.awaits_commit:
                 self._threads.changed.notify_all()
         return inputs
+
+
+def _weight_of(payloads: Sequence[bytes] | RawRows) -> tuple[int, int]:
+    """Return the count and the size that inputs add to the backlog."""
+    if isinstance(payloads, RawRows):
+        return len(payloads) // RAW_ROWS_PER_INPUT + 1, len(payloads.text)
+    return len(payloads), sum(map(len, payloads))
 
 
 class OutcomeQueue:
@@ -148,6 +163,7 @@ class OutcomeQueue:
             size = sum(map(len, endings))
         else:
             size = sum(len(result) for ending in endings for result in results_of(ending))
+        size += sum(len(block.data) for block in progress.blocks)
         with self._threads.changed:
             self._threads.wait(lambda: not self._is_full)
             self.reports.append(progress)

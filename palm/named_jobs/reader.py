@@ -12,7 +12,8 @@ from typing import Any, Callable, Sequence
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
 from palm.named_jobs import empty_input
-from palm.named_jobs.checked_payloads import check_payloads
+from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.checked_payloads import CheckedPayloads, check_payloads
 from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source, SourceJournal, replaces_folder
 from palm.named_jobs.incremental import is_incremental, with_reload_advice
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
@@ -24,7 +25,7 @@ from palm.named_jobs.merge import Merge
 from palm.named_jobs.partition_states import reported_ends, states_after
 from palm.named_jobs.progress import CaughtUp, Inputs
 from palm.named_jobs.queues import InputQueue, UnsavedInputs
-from palm.named_jobs.records import Chunk, load_chunk, load_results, load_unfinished, unpack
+from palm.named_jobs.records import BYTES, Chunk, load_chunk, load_results, load_unfinished, unpack
 from palm.named_jobs.run_state import OpenMessages, Retry, RouteTraits, SourceStatus
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.stalls import STALL_S, ReadTimer
@@ -232,7 +233,12 @@ class Reader:
         if not (len(values) or is_last or self._writes) and position == self._position:
             self._note_partitions(batch)
             return False
-        payloads, kinds, unreadable = check_payloads(values, self._max_payload_bytes, self._traits.types)
+        raw: RawRows | None = values if isinstance(values, RawRows) else None
+        payloads, kinds, unreadable = (
+            check_payloads(values, self._max_payload_bytes, self._traits.types)
+            if raw is None
+            else CheckedPayloads([b""] * len(raw), BYTES * len(raw), {})
+        )
         if unreadable and is_incremental(self._source) and isinstance(self._source, FileConnector):
             for index, reason in unreadable.items():
                 if not isinstance(values[index], Unreadable):  # for which the source has chosen the advice
@@ -253,7 +259,9 @@ class Reader:
             unsaved.writes += self._writes
             self._writes.clear()
             unsaved.position, unsaved.is_last = position, is_last
-            self._input_queue.add_backlog(payloads)
+            if raw is not None:
+                unsaved.raw[first] = raw
+            self._input_queue.add_backlog(raw or payloads)
             self._note_partitions(batch)
         return True
 

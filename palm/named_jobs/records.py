@@ -7,7 +7,9 @@ database row for each message would take longer than sending the message.
 
 from __future__ import annotations
 
-from typing import Any, Iterator, NamedTuple, Sequence, overload
+from bisect import bisect_left
+from itertools import starmap
+from typing import Any, Iterator, Mapping, NamedTuple, Sequence, overload
 
 import msgspec
 
@@ -17,6 +19,8 @@ from palm.core.text.printable import encodable
 from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarge
 from palm.messaging.message_errors import rebuild_error
 from palm.messaging.payloads import encoded_payload
+from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.blocks.results import ResultBlock
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.source_records import Records, select_records
 from palm.named_jobs.unreadable import Unreadable
@@ -63,6 +67,7 @@ class Chunk(NamedTuple):
     """Consecutive inputs that are stored together, beginning at the sequence number `start`.
 
     `type_codes` has a one-character type code for each payload, or is empty if all the payloads are bytes.
+    `unreadable` is as in `Inputs`.
     """
 
     start: int
@@ -70,6 +75,7 @@ class Chunk(NamedTuple):
     payloads: Sequence[bytes]
     type_codes: str
     records: Records = {}
+    unreadable: Mapping[int, str] = {}
 
     @property
     def sequences(self) -> range:
@@ -80,14 +86,8 @@ class Chunk(NamedTuple):
         forms = self.type_codes.replace(VALUE, StringForm.OTHER)
         if not forms.strip(StringForm.OTHER):  # no payload is a string, so the sender has none to convert
             forms = ""
-        if len(sequences) == len(self.payloads):
-            return Inputs(self.sequences, self.ids, self.payloads, forms, self.records)
-        indexes = [sequence - self.start for sequence in sequences]
-        ids = select_ids(self.ids, self.start, sequences)
-        payloads = [self.payloads[index] for index in indexes]
-        if forms:
-            forms = "".join(forms[index] for index in indexes)
-        return Inputs(sequences, ids, payloads, forms, select_records(self.records, sequences))
+        whole = Inputs(self.sequences, self.ids, self.payloads, forms, self.records, self.unreadable)
+        return whole if len(sequences) == len(self.payloads) else select_inputs(whole, sequences)
 
     def value(self, sequence: int) -> Any:
         """Decode a message's payload back to the original string or JSON value. Other payloads stay bytes."""
@@ -111,6 +111,22 @@ class Snapshot(NamedTuple):
     type_code: str
 
 
+def select_inputs(inputs: Inputs, sequences: Sequence[int]) -> Inputs:
+    """Return some of the messages, whose sequence numbers must be in ascending order."""
+    indexes = [bisect_left(inputs.sequences, sequence) for sequence in sequences]
+    if sequences and sequences[-1] - sequences[0] == len(sequences) - 1:  # they can then share their metadata
+        sequences = range(sequences[0], sequences[-1] + 1)
+    ids = inputs.ids
+    return Inputs(
+        sequences,
+        NumberedIds(ids.prefix, sequences) if isinstance(ids, NumberedIds) else [ids[index] for index in indexes],
+        [inputs.payloads[index] for index in indexes],
+        inputs.forms and "".join(inputs.forms[index] for index in indexes),
+        select_records(inputs.records, sequences),
+        {sequence: inputs.unreadable[sequence] for sequence in filter(inputs.unreadable.__contains__, sequences)},
+    )
+
+
 def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequence[str]:
     """Return the ids of some messages of the chunk that begins at `start`."""
     if isinstance(ids, NumberedIds):
@@ -124,7 +140,10 @@ def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
         "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
         [job, sequence],
     )
-    type_codes, payloads = unpack(data)
+    type_codes, payloads, *raw = unpack(data)
+    reasons: dict[int, str] = {}
+    if raw:
+        payloads, reasons = msgspec.convert(raw[0], RawRows).parse()
     ids: Sequence[str]
     if packed_ids is None:  # numbered ids are not stored
         ids = NumberedIds(prefix, range(start, start + len(payloads)))
@@ -134,7 +153,13 @@ def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
     if rows := tx.execute("SELECT data FROM palm_input_records WHERE job = ? AND start = ?", [job, start]):
         [(packed_records,)] = rows
         records = msgspec.msgpack.decode(packed_records, type=dict[int, Record])
-    return Chunk(start, ids, payloads, type_codes, records)
+    unreadable = {start + index: reason for index, reason in reasons.items()}
+    return Chunk(start, ids, payloads, type_codes, records, unreadable)
+
+
+def pack_payloads(type_codes: str, payloads: Sequence[bytes] | RawRows) -> bytes:
+    """Encode a chunk's payloads. Raw rows are a third item, so that release 0.16.0 fails instead of misreading them."""
+    return pack(("", (), payloads) if isinstance(payloads, RawRows) else (type_codes, list(payloads)))
 
 
 def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
@@ -144,7 +169,9 @@ def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | lis
     results: dict[int, bytes | list[bytes]] = {}
     rows = tx.execute("SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start])
     for (data,) in rows:  # one for each commit in which messages of the chunk succeeded
-        sequences, endings = unpack(data)
+        sequences, endings, *blocks = unpack(data)
+        for block in starmap(ResultBlock, blocks):
+            results.update(zip(block.sequences(), block.endings(), strict=True))
         results.update(zip(sequences, endings, strict=True))
     return results
 

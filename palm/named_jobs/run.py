@@ -19,7 +19,6 @@ from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
 from palm.named_jobs import continuation, incremental
 from palm.named_jobs.connector import Sink
-from palm.named_jobs.direct_hint import DirectCheck
 from palm.named_jobs.direct_run import WIND_DOWN_S, DirectEngine
 from palm.named_jobs.failure_limit import check_max_failures
 from palm.named_jobs.iterable_sources import sinks_of, source_of
@@ -109,7 +108,6 @@ class RunRequest:
         options: SendOptions,
         direct: Callable[[Any, Route, Sequence[Sink]], DirectEngine] | None = None,
         standby: bool = False,
-        could_be_direct: DirectCheck | None = None,
         max_failures: int | None = 0,
     ) -> None:
         """`direct` returns the engine of a direct job, given its source, route and sinks."""
@@ -138,7 +136,6 @@ class RunRequest:
             max_failures=check_max_failures(max_failures),
             is_standby=standby,
             direct=engine,
-            could_be_direct=could_be_direct,
         )
         self._core = core
         self._runner: NamedJobRunner | None = None

@@ -18,11 +18,11 @@ from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
 from palm.named_jobs import continuation, failure_limit, incremental, input_checks
 from palm.named_jobs.azure_containers import are_same, as_stored, save_descriptions
+from palm.named_jobs.blocks.dispatcher import Dispatcher, may_use_blocks
 from palm.named_jobs.changed_jobs import advice_for_changed_files, advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import IS_NEW, Connector, FileConnector, InputCheck, JobContext, Sink, Source
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
-from palm.named_jobs.direct_hint import DirectCheck, DirectHint
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
 from palm.named_jobs.failure_limit import FailureLimit, TotalsMissing, TotalsWithheld
 from palm.named_jobs.failure_report import describe_failures
@@ -35,7 +35,7 @@ from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
 from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.job_types import JobTypes, fetch_columns
-from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, NamedJobs, find_job
+from palm.named_jobs.jobs import CONTINUED_SUFFIX, DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, NamedJobs, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.owner import save_owner
@@ -90,7 +90,6 @@ class JobSpec:
     max_failures: int | None = 0
     is_standby: bool = False
     direct: DirectEngine | None = None
-    could_be_direct: DirectCheck | None = None
 
 
 class NamedJobRunner:
@@ -266,7 +265,7 @@ class NamedJobRunner:
             self._was_read = False
             return None, None
         sinks = incremental.with_replace_dropped(job.sinks, self._sinks) if self._is_incremental else job.sinks
-        source = job.source.removesuffix(continuation.CONTINUED_SUFFIX)
+        source = job.source.removesuffix(CONTINUED_SUFFIX)
         changes = [
             f"its {setting} was {before!s:.300}, but is now {now!s:.300}"
             for setting, before, now, is_same in (
@@ -411,9 +410,8 @@ class NamedJobRunner:
             reader = self._create_reader(shared, claim, source)
             shared.threads.spawn("reader", partial(reader.run, context))
             sender_context = self._create_sender_context(shared, job)
-            hint = DirectHint(shared.traits.types)
-            shared.threads.spawn("sender", partial(_run_sender, sender_context, job, self._spec, direct, hint))
-            self._commit_until_drained(shared, claim, reader, direct, hint)
+            shared.threads.spawn("sender", partial(_run_sender, sender_context, job, self._spec, direct))
+            self._commit_until_drained(shared, claim, reader, direct)
             for sink in claim.journal_sinks:
                 sink.finish()
         if shared.threads.late_error is not None:
@@ -489,7 +487,7 @@ class NamedJobRunner:
         return direct is None or self.is_urgent or direct.wind_down()
 
     def _commit_until_drained(
-        self, shared: SharedState, claim: Claim, reader: Reader, direct: DirectRun | None, hint: DirectHint
+        self, shared: SharedState, claim: Claim, reader: Reader, direct: DirectRun | None
     ) -> None:
         threads = shared.threads
         committed_at = pruned_at = time.monotonic()
@@ -517,7 +515,6 @@ class NamedJobRunner:
                 _wait_for_more_work(shared, committed_at)
                 committed_at = time.monotonic()
                 _commit(shared, claim, may_be_pinned)
-            hint.check()
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
             if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
                 pruned_at = committed_at
@@ -561,9 +558,7 @@ def _reads_files(source: Source) -> bool:
     return any(isinstance(part, FileConnector) for part in parts_of(source))
 
 
-def _run_sender(
-    context: SenderContext, job: JobInfo, spec: JobSpec, direct: DirectRun | None, hint: DirectHint
-) -> None:
+def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: DirectRun | None) -> None:
     """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
     independent messages.
     """
@@ -574,8 +569,6 @@ def _run_sender(
         incremental.check_route(route, instances)
     if direct is not None:
         direct.start(context, instances[0])
-    elif spec.could_be_direct is not None and _reads_files(spec.source):
-        hint.could_be_direct = partial(spec.could_be_direct, spec.source, route, spec.sinks, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]
     traits.is_reducing = traits.failure_limit.is_reducing = any(kind.reduces for kind in kinds)
     traits.is_stateful = any(kind.stateful for kind in kinds)
@@ -584,6 +577,10 @@ def _run_sender(
     traits.types.has_pairs = instances[-1].maps and route[-1].function not in instances[-1].finishes
     if any(isinstance(sink, Connector) for sink in spec.sinks):
         traits.types.fetch_result()
+    reads_files = context.files is not None and direct is None
+    has_blocks = reads_files and may_use_blocks(context, spec.options, instances[0], has_begun=job.ledger.sent != 0)
+    if has_blocks:
+        traits.types.max_raw_payload_bytes = context.client.core.max_payload_bytes
     context.threads.mark_opened()
     if stream is not None:
         stream.run()
@@ -600,7 +597,11 @@ def _run_sender(
         if writes_tables_as_rows(traits.types, spec.sinks):
             results.compresses_tables = True
             context.outcome_queue.max_bytes = MAX_TABLE_BACKLOG_BYTES
-        send_all(context.client, spec.options, route, results, traits.types, can_rotate, keeps_digits)
+        send_rows = partial(send_all, context.client, spec.options, route, traits.types, can_rotate, keeps_digits)
+        if reads_files:
+            Dispatcher(context, spec.options, spec.sinks, results, send_rows, may_use_blocks=has_blocks).run()
+        else:
+            send_rows(results)
 
 
 def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:

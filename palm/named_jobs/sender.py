@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, count, pairwise
-from typing import Any, Callable, Iterator, Mapping, Sequence
+from typing import Any, Callable, Iterator, Mapping, Protocol, Sequence
 
 from palm.core.effect import ResultKey
 from palm.core.message import Status
@@ -28,7 +28,6 @@ from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.unfinished import ReducedMessages, UnfinishedMessages
-from palm.named_jobs.waiting_results import WaitingResults
 from palm.payloads.declared import StringForm
 from palm.runtime.user_code.scope import complete, raise_if
 from palm.wire.metadata import encode_metadata
@@ -118,6 +117,8 @@ class Segment:
         self._threads = client.threads
         self._unfinished = reduced or UnfinishedMessages()
         self._metadata: dict[int, bytes] = {}
+        self._signal = client.core.world.create_signal()
+        self._is_abandoned = False
         self._runner = runner = options.create_runner(
             client.core, chain.from_iterable(self._batches(first, next_inputs)), route, self._pop_metadata
         )
@@ -145,7 +146,7 @@ class Segment:
         """
         runner = self._runner
         core = self._client.core
-        signal, wait = core.world.create_signal(), ResultWait(core, runner, None)
+        signal, wait = self._signal, ResultWait(core, runner, None)
         wait.timeout = None  # a source may be quiet for any length of time
         with self._threads.changed:
             self._threads.on_stop.append(signal.set)
@@ -182,8 +183,13 @@ class Segment:
         if engine is not None and number is not None:
             self._client.core.world.submit(partial(engine.request_stop, number, tuple(indexes)))
 
+    def abandon(self) -> None:
+        """Make `run` cancel the unfinished messages, and end its thread. Any thread may call this."""
+        self._is_abandoned = True
+        self._signal.set()
+
     def _pop(self) -> Chunk | None:
-        if self._threads.is_stopping:
+        if self._threads.is_stopping or self._is_abandoned:
             raise JobStopped
         return self._runner.pop_chunk()
 
@@ -277,14 +283,23 @@ def send_each(
     return segment.form
 
 
+class RowSupply(Protocol):
+    """Gives `send_all` its inputs, and takes their outcomes."""
+
+    def next_inputs(self) -> Inputs | None:
+        """Wait for more inputs. Returns None if `send_all` is to end."""
+
+    def record(self, progress: Progress) -> None: ...
+
+
 def send_all(
     client: JobClient,
     options: SendOptions,
     route: Route,
-    results: WaitingResults,
     types: JobTypes,
     can_rotate: bool,
     keeps_digits: bool,
+    results: RowSupply,
 ) -> None:
     """Send each input of a named job as soon as the input is available, and pass each outcome to `results`. The job's
     route must have only stateless stages.
@@ -307,7 +322,7 @@ def send_all(
         if not (can_rotate and is_due and client.threads.running["sender"] < MAX_SEGMENTS):
             return read_inputs()
         client.threads.spawn(
-            "sender", partial(send_all, client, options, route, results, types, can_rotate, keeps_digits)
+            "sender", partial(send_all, client, options, route, types, can_rotate, keeps_digits, results)
         )
         return None
 

@@ -14,6 +14,7 @@ reuse a number, and write only what the previous release can read. Convert an ol
 The same holds for these formats outside this table:
 
 - `palm_jobs.source` ends with `CONTINUED_SUFFIX` once another job continues this one (`continuation.py`).
+- `palm_jobs.source` has a mark once the job has stored a block (`jobs.mark_as_having_blocks`).
 - `palm_jobs.sent` is -1 in place of 0 for a job that has sent nothing and is pinned (`continuation.pin`).
 - The checksum in a file source's position counts rows in its higher bits (`parquet_checksum.py`).
 - A direct job's offset is wrapped in a dict if its chunks follow the newer rules (`chunk_marks.py`).

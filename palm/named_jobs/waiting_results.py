@@ -29,6 +29,12 @@ class WaitingResults:
         self._sinks = [sink for sink in sinks if isinstance(sink, Connector)]
         self._running: set[int] = set()
 
+    @property
+    def has_inputs(self) -> bool:
+        """Whether `next_inputs` would return at once."""
+        queue = self._input_queue
+        return len(self._waiting) < MAX_BACKLOG and (bool(queue.ready) or queue.has_all_inputs)
+
     def next_inputs(self) -> Inputs | None:
         """Like `InputQueue.next_inputs`, but also pause while too many outcomes wait."""
         self._threads.wait(lambda: len(self._waiting) < MAX_BACKLOG)
@@ -58,5 +64,7 @@ class WaitingResults:
             self._waiting |= dependent
             oldest = min(self._running, default=float("inf")) if self._waiting else 0
             endings = {sequence: self._waiting.pop(sequence) for sequence in list(self._waiting) if sequence < oldest}
+            if endings:
+                self._threads.changed.notify_all()
         if endings:
             self._outcome_queue.record(progress._replace(sequences=list(endings), endings=list(endings.values())))

@@ -260,6 +260,7 @@ class Files(FileConnector):
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
             self._source = _open_source(self, has_begun=position is not None)
+            self._source.may_return_raw_rows = type(self).read is Files.read
         return self._source.read(position)
 
     @property
@@ -319,6 +320,17 @@ class Files(FileConnector):
             return {}
         assert self._sink is not None, "open() must be called first"
         return self._sink.find_unstorable(output)
+
+    @property
+    def _palm_takes_tables(self) -> bool:
+        return type(self).write is Files.write and self._sink is not None and self._sink.takes_tables
+
+    def _palm_table_schema(self, sample: Output) -> bytes | None:
+        return None if self._sink is None else self._sink.table_schema(sample)
+
+    def _palm_write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
+        assert self._sink is not None, "open() must be called first"
+        return self._sink.write_tables(output, streams)
 
     def finish(self) -> None:
         """Internal: complete the output file, and remove the temporary files."""

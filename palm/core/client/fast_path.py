@@ -201,7 +201,7 @@ class ClientFastPath:
 
     def _send(self, event: Offered, now: int) -> list[Effect] | None:
         plan = self.plans.get(event.number) or self._plan(event.number, now)
-        if plan is None or plan.job.preferred_link is not None:
+        if plan is None or plan.job.preferred_link is not None or plan.job.spec.pinned:
             return None
         job, payload, sequence = plan.job, event.payloads[0], plan.job.sent
         is_large = job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES

@@ -11,6 +11,7 @@ from typing import Any, Sequence
 
 from palm.connectors.files.connector import Files, FilesInternals, SourceState
 from palm.connectors.files.formats.format_table import FORMATS, format_of
+from palm.connectors.files.formats.portable import encode_options
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.source_surveys import SourceSurveys
 from palm.connectors.files.storage.locations import Location, split_compression
@@ -24,7 +25,6 @@ from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
 from palm.direct.client.sender import SplitSender
 from palm.direct.client.workers import Workers
-from palm.direct.messages import encode_options
 from palm.errors import BadRequest
 from palm.named_jobs import empty_input
 from palm.named_jobs.direct_run import DirectRun
@@ -159,18 +159,6 @@ class ShippedJob(DirectJob):
             assert files.file_sink is not None, "the named job has opened its sinks"
             sinks.append(files.file_sink)
         return stack.enter_context(closing(FileServer(context, source, sinks)))
-
-
-def suits_direct(source: Any, route: Route, sinks: Sequence[Any], instance: Instance) -> bool:
-    """Whether an ordinary job could do the same work directly, if its workers were allowed to use the files."""
-    try:
-        DirectJob(source, route, sinks).check_server(instance)
-    except BadRequest:
-        return False
-    # Without a sink, the caller needs the outcomes. Workers would skip the methods of a subclass.
-    has_own_methods = type(source).read is not Files.read or any(type(sink).write is not Files.write for sink in sinks)
-    is_in_memory = any(FilesInternals(files).url.startswith("memory://") for files in (source, *sinks))
-    return bool(sinks) and not has_own_methods and not is_in_memory
 
 
 @dataclass(frozen=True, slots=True)

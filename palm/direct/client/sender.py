@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from palm.connectors.files.connector import FilesInternals
 from palm.connectors.files.formats.conventions import Survey
 from palm.connectors.files.formats.csv_cells import NUMBER_KINDS
+from palm.connectors.files.formats.portable import encode_options
 from palm.connectors.files.source.source_surveys import SourceSurveys
 from palm.core.event import RowSummary
 from palm.core.limits import PAYLOAD_CEILING_BYTES
@@ -32,7 +33,7 @@ from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
 from palm.direct.client.surveys import Surveys
 from palm.direct.client.workers import Workers
-from palm.direct.messages import Answer, Problem, SplitRequest, encode_options
+from palm.direct.messages import Answer, Problem, SplitRequest
 from palm.direct.splits import InputSplit
 from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
 from palm.messaging.core import ClientCore

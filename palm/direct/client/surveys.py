@@ -8,7 +8,8 @@ with each. They are not stored, because the user may change the options between 
 from __future__ import annotations
 
 from palm.connectors.files.formats.conventions import Survey
-from palm.direct.messages import Answer, Conclusions
+from palm.connectors.files.formats.portable import Conclusions
+from palm.direct.messages import Answer
 from palm.direct.splits import InputSplit
 
 _FileKey = tuple[bytes, str]

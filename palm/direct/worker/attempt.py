@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from contextlib import closing
 from math import ceil
 from typing import Iterable
@@ -31,7 +30,7 @@ from palm.direct.worker.shuffle import Shuffle
 from palm.direct.worker.sink_files import SinkFiles
 from palm.direct.worker.turn import SplitMessage, Turn
 from palm.direct.worker.worker import Worker
-from palm.errors import PACKAGE, ConnectorError, Forbidden
+from palm.errors import ConnectorError, Forbidden
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
 from palm.runtime.user_code.declarations.options import options_of
@@ -98,8 +97,7 @@ class Attempt:
         for stage, function in enumerate(self._request.functions):
             if function not in instance.functions:
                 raise Refused(f"the worker has no function {function!r}")
-            code = getattr(inspect.unwrap(instance.functions[function]), "__code__", None)
-            if code is not None and code.co_filename.startswith(PACKAGE):  # it stands for a function in another program
+            if not self._worker.is_written_in_python(function):
                 raise Refused(f"a direct job needs a server that is written in Python: omit {self._access.option}")
             if reason := instance.denial_reason(dataclasses.replace(header, route=self._route, stage=stage)):
                 raise Forbidden(reason)

@@ -209,16 +209,21 @@ class Calls:
         for sequence, outcome in zip(event.sequences, outcomes, strict=True):
             running.outcomes[sequence - first_sequence] = outcome
         self._turn.note_progress()
-        statuses = list(event.statuses or ())
-        unrun = statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-        failed = statuses.count(Status.FAILED)
-        failed -= failed and count_answers(event.payloads)
-        self._instance.count_rows(len(event.sequences) - unrun, failed)
+        count_finished(self._instance, event)
         running.unfinished -= len(event.sequences)
         if running.unfinished < max(self._enough_rows):
             self._signal.set()
         if self._is_closed:
             self._forget()
+
+
+def count_finished(instance: ServerInstance, event: Finished) -> None:
+    """Add rows that the scheduler has finished to the instance's totals."""
+    statuses = list(event.statuses or ())
+    unrun = statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
+    failed = statuses.count(Status.FAILED)
+    failed -= failed and count_answers(event.payloads)
+    instance.count_rows(len(event.sequences) - unrun, failed)
 
 
 def _enough_rows_for(instance: ServerInstance, function: str) -> int:

@@ -12,8 +12,9 @@ import msgspec
 from palm.connectors.files.formats.conventions import Survey, SurveyNeeded
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions
 from palm.connectors.files.formats.headers import FileHeader
+from palm.connectors.files.formats.portable import Conclusions
 from palm.connectors.files.storage.locations import FileInfo, without_secrets
-from palm.direct.messages import Answer, Conclusions, SplitRequest
+from palm.direct.messages import Answer, SplitRequest
 from palm.direct.splits import FileRange, has_version
 from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.file_access import FileAccess

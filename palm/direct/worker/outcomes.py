@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import Any, Iterator, NamedTuple
 
 from palm.core.message import Failure, Split, Status
 from palm.direct.messages import Failed
@@ -31,6 +32,19 @@ def classes_of(outcomes: list[Any]) -> set[type]:
     if outcomes and outcomes[0] is outcomes[-1] and outcomes.count(outcomes[0]) == len(outcomes):
         return {type(outcomes[0])}
     return set(map(type, outcomes))
+
+
+def with_flat(outcomes: list[Any], results: Iterator[bytes]) -> list[Any]:
+    """Replace each flat outcome with its encoded results."""
+    return [list(islice(results, len(outcome))) if type(outcome) is tuple else outcome for outcome in outcomes]
+
+
+def results_in(outcomes: list[Any]) -> list[bytes]:
+    """Return the encoded results among these outcomes."""
+    if classes_of(outcomes) == {bytes}:
+        return outcomes
+    encoded = (outcome for outcome in outcomes if type(outcome) in (bytes, list))
+    return [result for outcome in encoded for result in ([outcome] if type(outcome) is bytes else outcome)]
 
 
 def outcome_of_event(payload: Any, status: int) -> Outcome:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from itertools import chain, islice
+from itertools import chain
 from types import NoneType
-from typing import Any, Iterator, NamedTuple, Sequence
+from typing import Any, NamedTuple, Sequence
 
 import msgspec
 
@@ -12,7 +12,7 @@ from palm.connectors.files.formats.format_table import FORMATS
 from palm.core.limits import MAX_FRAME_BYTES
 from palm.direct.messages import Answer, Failed, FailedRow
 from palm.direct.worker.flat_rows import encode_cells
-from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, Outcome, classes_of
+from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, Outcome, classes_of, with_flat
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.sink_files import SinkFiles
 from palm.errors import ResultRejected
@@ -191,7 +191,7 @@ class Outputs:
         rows, indexes, outcomes = block
         if rows.result_cells:
             results = encode_cells(self.flat_fields, rows.result_cells, self.flat_model)
-            outcomes = results if outcomes.count(FLAT) == len(outcomes) else _with_flat(outcomes, iter(results))
+            outcomes = results if outcomes.count(FLAT) == len(outcomes) else with_flat(outcomes, iter(results))
         if self._is_untyped and rows.file:  # the keys of a map-reduce have no file, and no payload
             payloads: list[Any] = list(map(list(rows.records).__getitem__, indexes))
             if self._types.may_lose_digits(b"\n".join(payloads)):
@@ -261,11 +261,6 @@ def _estimate_bytes(cells: list[Any], width: int) -> int:
         return len(msgspec.json.encode(cells))
     step = width * SAMPLE_STEP + 1
     return len(msgspec.json.encode(cells[::step])) * step
-
-
-def _with_flat(outcomes: list[Any], results: Iterator[bytes]) -> list[Any]:
-    """Replace each flat outcome with its encoded results."""
-    return [list(islice(results, len(outcome))) if type(outcome) is tuple else outcome for outcome in outcomes]
 
 
 def _results_of(outcome: bytes | Sequence[bytes]) -> Sequence[bytes]:

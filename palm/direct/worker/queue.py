@@ -1,4 +1,7 @@
-"""Receives the splits of direct jobs in a server's process, and runs each on a thread of its own."""
+"""Receives the splits of direct jobs in a server's process, and runs each on a thread of its own.
+
+The blocks of ordinary jobs arrive through the same function, and are passed on to `BlockQueue`.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from palm.core.release import old_peer_refusal
 from palm.core.text.names import SHIPPED
 from palm.direct.messages import Answer, SplitRequest, decode_request, is_from_old_client
 from palm.direct.worker.attempt import Attempt
+from palm.direct.worker.blocks.queue import BlockQueue
 from palm.direct.worker.file_access import FileAccess
 from palm.direct.worker.file_channel import FileChannel
 from palm.direct.worker.problems import Refused, Step, is_storage_error, problem_of
@@ -23,6 +27,7 @@ from palm.direct.worker.storage import drop_connections
 from palm.direct.worker.turn import SplitMessage
 from palm.direct.worker.worker import Worker
 from palm.errors import JobCancelled
+from palm.named_jobs.blocks.messages import REQUEST_MARK
 from palm.ports.host import Timer
 from palm.runtime.user_code.queues.invocation import Invocation
 
@@ -37,21 +42,26 @@ class SplitQueue:
         self.worker = worker
         self._context = worker.instance.invoker.context
         self._cache_timer: Timer | None = None
+        self._blocks = BlockQueue(worker)
 
     def submit(self, effect: Invoke) -> None:
         context = self._context
-        self._keep_cache()
         for sequence, payload in zip(effect.batch.sequences, effect.batch.payloads, strict=True):
             batch = replace(effect.batch, sequences=[sequence], payloads=[payload])
             message = SplitMessage(replace(effect, batch=batch), context.outcomes)
             context.reporter.add(batch.header.target.function, message)
+            if isinstance(payload, bytes) and payload.startswith(REQUEST_MARK):
+                self._blocks.on_request(message, payload)
+                continue
+            self._keep_cache()
             context.executor.execute_in_threads(self._run, [message], partial(self._report, message))
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Do nothing, because a split starts at once, and notices that it has been cancelled or stopped."""
+        """End the cancelled blocks. A split starts at once, and notices that it has been cancelled or stopped."""
+        self._blocks.close_cancelled()
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
-        """Do nothing, as for `withdraw`."""
+        """Do nothing, because every message starts at once."""
 
     def _report(self, message: Invocation, _: int, outcome: Any) -> None:
         self._context.reporter.finish_soon(message, [0], [outcome])

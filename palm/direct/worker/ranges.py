@@ -7,10 +7,10 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Iterator, Mapping, Sequence
 
-import msgspec
 from msgspec import Struct, field
 
 from palm.connectors.files.formats.block import Block, ColumnRows
+from palm.connectors.files.formats.checked_records import checked_records
 from palm.connectors.files.formats.conventions import Survey, SurveyNeeded
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions
 from palm.connectors.files.formats.format_table import FORMATS
@@ -32,11 +32,9 @@ from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, Position
 from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.problems import Refused
-from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.row_values import TIME_KINDS, count_decimals
 from palm.named_jobs.unreadable import Unreadable
-from palm.payloads.column_types import Field, kind_of, scalars_in
+from palm.payloads.column_types import Field
 from palm.payloads.table_codec import UnencodedTable, encode_table
 
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
@@ -320,28 +318,9 @@ class RangeReader:
 
     def _checked(self, records: Sequence[bytes | Unreadable]) -> Sequence[bytes | Unreadable]:
         """Replace each record that the function cannot receive with the reason."""
-        if isinstance(records, ColumnRows):
-            if not self._may_be_misread(records):
-                return records
-            records = list(records)
-        elif isinstance(records[0], UnencodedTable):
+        if not isinstance(records, ColumnRows) and isinstance(records[0], UnencodedTable):
             return records
-        payloads, _, reasons = check_payloads(records, self._request.max_payload_bytes, self._types)
-        checked = list[bytes | Unreadable](payloads)
-        for index, reason in reasons.items():
-            checked[index] = Unreadable(reason, payloads[index])
-        return checked
-
-    def _may_be_misread(self, records: ColumnRows) -> bool:
-        """Whether a time may have nanoseconds, or the option `types` may have given a column another encoding."""
-        hinted = self._hinted_fields()
-        for name, cells in zip(records.names, records.columns, strict=True):
-            kinds = set(map(kind_of, scalars_in(hinted[name].type))) if name in hinted else set()
-            if name in self.options.types and not kinds <= {"bool", "int64", "double", "string"}:
-                return True
-            if kinds & TIME_KINDS and count_decimals(msgspec.json.encode(list(filter(None, cells)))) > 6:
-                return True
-        return False
+        return checked_records(records, self._request.max_payload_bytes, self._types, self.options.types)
 
 
 def _without_lines(block: Block, unwanted: set[int]) -> Block:

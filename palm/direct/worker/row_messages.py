@@ -38,9 +38,8 @@ class RowMessages:
     def __init__(
         self, instance: ServerInstance, split_header: Header, request: SplitRequest, numbers: Iterator[int]
     ) -> None:
-        self.job = JobId(split_header.job.client, split_header.job.incarnation, _FIRST_JOB + next(numbers))
-        route = tuple(Stage(instance.name, function) for function in request.functions)
-        self._header = replace(split_header, job=self.job, route=route, is_direct=True)
+        self._header = local_header(instance, split_header, request.functions, numbers)
+        self.job = self._header.job
         self._host = instance.host
         self._deadline_s = request.deadline_s
         self._numbers = numbers
@@ -65,7 +64,18 @@ class RowMessages:
         expires = None
         if self._deadline_s is not None:
             expires = self._host.now() + int(self._deadline_s * 1e9)
-        return Invoke(_FIRST_INVOKE_ID + next(self._numbers), batch, expires)
+        return Invoke(next_invoke_id(self._numbers), batch, expires)
+
+
+def local_header(instance: ServerInstance, carrier: Header, functions: list[str], numbers: Iterator[int]) -> Header:
+    """Return the header of a new job that only this instance knows, for the rows that a message has brought."""
+    job = JobId(carrier.job.client, carrier.job.incarnation, _FIRST_JOB + next(numbers))
+    route = tuple(Stage(instance.name, function) for function in functions)
+    return replace(carrier, job=job, route=route, is_direct=True)
+
+
+def next_invoke_id(numbers: Iterator[int]) -> int:
+    return _FIRST_INVOKE_ID + next(numbers)
 
 
 def _encode(rows: Rows, lead: int) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections import OrderedDict
 from functools import cached_property, lru_cache, partial
 from itertools import count
@@ -16,6 +17,7 @@ from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.flat_functions import FlatFunction, flat_function
 from palm.direct.worker.storage import CACHE_BYTES
 from palm.direct.worker.transfer_window import TransferWindow
+from palm.errors import PACKAGE
 from palm.payloads.column_types import FunctionColumns
 from palm.ports.host import Signal
 from palm.runtime.server_instance import ServerInstance
@@ -80,6 +82,11 @@ class Worker:
     def is_recording(self) -> bool:
         """Whether this is a real process that records the start of each message."""
         return self._tracing is None and self.instance.invoker.context.begins is not None
+
+    def is_written_in_python(self, name: str) -> bool:
+        """Whether a function is the user's own, as opposed to one that stands for a function in another program."""
+        code = getattr(inspect.unwrap(self.instance.functions[name]), "__code__", None)
+        return code is None or not code.co_filename.startswith(PACKAGE)
 
     def flat_function(self, name: str, *, with_models: bool = False, with_retries: bool = False) -> FlatFunction | None:
         """Return the function or hook of this name, if its payload is flat."""

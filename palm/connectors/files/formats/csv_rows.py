@@ -192,7 +192,7 @@ class CsvRows:
         """Read about `size` characters without parsing them, if each line is certainly one record, and needs nothing
         but `settings` to be parsed. Otherwise return nothing, and leave the lines to `read`.
         """
-        if self._pending_lines or self.text.has_unread or self._is_padded or self._conventions is None:
+        if self._pending_lines or self.text.unread_lines or self._is_padded or self._conventions is None:
             return ""
         if not (text := self.text.read_text(size)):
             return ""

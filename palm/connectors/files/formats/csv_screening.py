@@ -28,13 +28,21 @@ def has_record_per_line(text: str, delimiter: str, header: str, *, quoting: bool
         return False
     separator, lines = re.escape(delimiter), "\n" + text
     if '"' in text:
-        if quoting and not re.fullmatch(rf'(?:[^"]*+(?<![^{separator}\n"])"[^"\n]*+")*+[^"]*+', text):
+        pieces = lines.split('"')
+        if quoting and not _are_quoted_within_lines(pieces, separator):
             return False
-        lines = lines.replace('"', "")
+        lines = "".join(pieces)
     skipped = rf"[{BLANK}{separator}]*?\n"
     if header:
         skipped += "|" + re.escape(header.replace('"', ""))
     return re.search(rf"\n(?:{skipped})", lines) is None
+
+
+def _are_quoted_within_lines(pieces: list[str], separator: str) -> bool:
+    """Whether each quote opens at the start of a cell, and closes on its line. `pieces` lie between the quote marks."""
+    if len(pieces) % 2 == 0 or "\n" in "".join(pieces[1::2]):
+        return False
+    return re.search(rf'"(?<![{separator}\n"]")', '"'.join(pieces[::2])) is None
 
 
 def may_have_ambiguous_number(text: str, delimiter: str) -> bool:

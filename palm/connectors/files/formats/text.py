@@ -125,8 +125,8 @@ class TextFile:
             self._unread[-1] = self._unread[-1][:MAX_PAYLOAD_BYTES] + "\n"
 
     @property
-    def has_unread(self) -> bool:
-        return bool(self._unread)
+    def unread_lines(self) -> int:
+        return len(self._unread)
 
     def last_line_numbers(self, count: int) -> range:
         return range(self.line_number - count + 1, self.line_number + 1)

@@ -192,6 +192,20 @@ class FileSink:
             self._write_output(output)
         self._index_check.check(output.payloads)
 
+    @property
+    def takes_tables(self) -> bool:
+        return self.is_parquet_folder and not self._write_options.partition_by
+
+    def table_schema(self, sample: Output) -> bytes | None:
+        """Implements `FileConnector._palm_table_schema`."""
+        return None if self._folder is None else self._folder.likely_schema(sample)
+
+    def write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
+        """Implements `FileConnector._palm_write_tables`."""
+        assert self._folder is not None, "the sink takes tables"
+        with self._translate_errors():
+            return self._folder.write_with_tables(output, streams)
+
     def find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
         """Return the errors of `StorableCheck`, by the index of their result."""
         if self.format != "parquet" or has_tables(output.payloads):

@@ -6,7 +6,7 @@ import io
 import logging
 import os
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.formats.csv_format import column_names
@@ -28,6 +28,7 @@ from palm.connectors.files.storage.first_readable import AllArchived, read_first
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
 from palm.connectors.files.storage.many_files import remove_all, remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
+from palm.errors import ResultRejected
 from palm.named_jobs.connector import FileConnector, JobContext, Output
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.job_types import JobTypes
@@ -73,6 +74,9 @@ class RecordFolder:
         self._type_check: TypeCheck | None = None
         self._inherited_floats: Schema | None = None
         self._early_listing: BackgroundCall[list[str]] | None = None
+        self._guessed_schema: bytes | None = None
+        self._latest_schema: bytes | None = None
+        """The serialized schema of the last Parquet file of this run."""
         self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
@@ -124,9 +128,31 @@ class RecordFolder:
         self._write_files(output.id, list(groups), write_group)
 
     def write_parquet(self, output: Output) -> None:
+        self._write_groups(output.id, self._fit(output))
+
+    def likely_schema(self, sample: Output) -> bytes | None:
+        """Return the schema of this run's last file, or else the one that these results would get."""
+        from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
+
+        if self._latest_schema is None and self._guessed_schema is None and sample.payloads:
+            self._guessed_schema = b""
+            with suppress(ResultRejected):
+                fitted = fit_results(sample, None, self._job.types or JobTypes(), earlier_floats=self.earlier_floats)
+                self._guessed_schema = fitted.schema.serialize().to_pybytes() if fitted else b""
+        return self._latest_schema or self._guessed_schema or None
+
+    def write_with_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
+        """Implements `FileConnector._palm_write_tables`."""
+        try:
+            groups = self._fit(output, streams)
+        except ResultRejected:
+            return False
+        self._write_groups(output.id, groups)
+        return bool(groups)
+
+    def _write_groups(self, id: str, groups: dict[str, list[Any]]) -> None:
         from palm.connectors.files.formats.parquet_writer import write_tables  # imports pyarrow
 
-        groups = self._fit(output)
         if groups and self._replacement is None:
             tables = next(iter(groups.values()))
             self._open_type_check().compare(tables[0].schema)
@@ -137,21 +163,27 @@ class RecordFolder:
             with self._location.open_for_writing(name, self._scratch, compress_as=final) as file:
                 file.write(content.getbuffer())
 
-        self._write_files(output.id, list(groups), write_group)
+        self._write_files(id, list(groups), write_group)
 
-    def _fit(self, output: Output) -> dict[str, list[Any]]:
-        """Return the tables of each partition, in the folder's schema. Raises ResultRejected before any change."""
-        from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
+    def _fit(self, output: Output, streams: Sequence[tuple[int, bytes]] = ()) -> dict[str, list[Any]]:
+        """Return the tables of each partition, in the folder's schema. Raises ResultRejected before any change.
+
+        Returns nothing if there are no rows, or if one of the `streams` has another schema.
+        """
+        from palm.connectors.files.sink.block_tables import with_streams  # imports pyarrow
+        from palm.connectors.files.sink.fitting import fit_results
         from palm.connectors.files.sink.partition_tables import group_tables
 
         schema, files = self.schema(), self.written_files(output.types)
         stored, types = schema.load(), self._job.types or JobTypes()
-        fitted = fit_results(
-            output, stored, types, self._partitioner, earlier_floats=self.earlier_floats, read_written=files.read_all
-        )
+        fit = partial(fit_results, earlier_floats=self.earlier_floats, read_written=files.read_all)
+        fitted = fit(output, stored, types, self._partitioner) if output.payloads or not streams else None
+        if streams:
+            fitted = with_streams(fitted, len(output), streams, stored)
         if fitted is None:
             return {}
         schema.change(stored, fitted.schema, files)
+        self._latest_schema = fitted.schema.serialize().to_pybytes()
         if self._partitioner is None:
             return {"": fitted.tables}
         return {partition: [table] for partition, table in group_tables(fitted.tables, fitted.partitions)}

@@ -9,14 +9,16 @@ from __future__ import annotations
 import zlib
 from contextlib import ExitStack
 from itertools import chain
-from typing import Any, Callable, Iterator, Mapping, Sequence
+from typing import Any, Callable, Iterator, Mapping, Sequence, cast
 
 import msgspec
 
 from palm.connectors.files.formats.block import Block
+from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.parquet import ParquetRows
+from palm.connectors.files.formats.raw_csv import RawReader
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
@@ -46,6 +48,11 @@ should not wait long for its first batch.
 BATCH_BYTES = 4 << 20
 """A batch of records ends as soon as its total size reaches this limit."""
 
+SAMPLE_RECORDS = 256
+"""How many of a large CSV file's first records are parsed at once, to see whether any is readable."""
+MAX_RAW_RUNS = 128
+"""Bounds the size of a position. The rest of a file with more unusual passages is parsed at once."""
+
 NO_MORE_FILES = "last"
 _WITH_CONVENTIONS = " c"
 """The end of a position's version, unless release 0.16.0 has begun the file. See `Conventions`."""
@@ -61,6 +68,7 @@ class Position(msgspec.Struct):
         mark: The reader's offset. At the end of a file, it is `NO_MORE_FILES` or None.
         earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
         listed_at: The newest modification time among the files when they were listed.
+        raw_runs: The first record and the length of each run of the file's `RawRows`. `checksum` covers their text.
     """
 
     file: str = ""
@@ -72,6 +80,7 @@ class Position(msgspec.Struct):
     earlier_files: int = 0
     earlier_checksum: int = 0
     listed_at: float = 0
+    raw_runs: list[list[int]] = []
 
 
 class FileSource:
@@ -85,6 +94,8 @@ class FileSource:
         hinted_fields: Callable[[], Mapping[str, Field]],
         listing: list[FileInfo],
     ) -> None:
+        self.may_return_raw_rows = False
+        """Whether the batches go straight to the job, and not through a user's code."""
         self._types = types
         self._hinted_fields = hinted_fields
         self._location = location
@@ -111,6 +122,9 @@ class FileSource:
         self._lines: list[Sequence[Any]] = []
         """The lines of the records that were read last, for each block."""
         self._format: Format = "whole"
+        self._raw: RawReader | None = None
+        """Set if the current file may be read as `RawRows`."""
+        self._has_readable_record = False
 
     def read(self, position: Any) -> Batch | None:
         returned, self._returned_position = self._returned_position, ()
@@ -161,11 +175,17 @@ class FileSource:
                 return self._next_chunk(chunk_rows)
             if FORMATS[self._format].has_rows:
                 self._types.warn_of_rows_as_text()
-            records, size = (
-                self._read_records(2, 1 << 62)
-                if is_whole
-                else self._read_records(BATCH_RECORDS - len(payloads), free_bytes)
-            )
+            count = BATCH_RECORDS - len(payloads)
+            if self._raw is not None and not self._has_readable_record:
+                count = min(count, SAMPLE_RECORDS)
+            elif self._raw is not None and len(self._current.raw_runs) < MAX_RAW_RUNS:
+                if payloads:
+                    break
+                if batch := self._next_raw_rows(self._raw):
+                    return batch
+                count = self._raw.unread_lines or count
+            records, size = self._read_records(2, 1 << 62) if is_whole else self._read_records(count, free_bytes)
+            self._has_readable_record = self._has_readable_record or bytes in map(type, records)
             origins.update(self._origins(len(payloads)))
             payloads += records
             ids += [encodable(self._current.file)] if is_whole else []
@@ -175,6 +195,19 @@ class FileSource:
         else:
             return RecordBatch(payloads, self._position(), ids or None, origins)
         return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
+
+    def _next_raw_rows(self, reader: RawReader) -> Batch | None:
+        rows, current = reader.read(), self._current
+        if rows is None:
+            return None
+        runs, first = current.raw_runs, current.records
+        if runs and sum(runs[-1]) == first:
+            runs, first = runs[:-1], runs[-1][0]
+        current.records += len(rows)
+        current.raw_runs = [*runs, [first, current.records - first]]  # a new list, because positions share the old one
+        current.checksum = zlib.crc32(rows.text, current.checksum)
+        origins = {0: Record(file=encodable(current.file), line=rows.line)}
+        return RecordBatch(cast(Sequence[bytes], rows), self._position(), None, origins)  # the job's reader knows them
 
     def _next_chunk(self, chunk_rows: int) -> Batch:
         """Read one message with several records, and one for each record among them that is unreadable."""
@@ -233,7 +266,10 @@ class FileSource:
             self._current.mark = NO_MORE_FILES if self._next_file == len(self._files) else None
         else:
             self._current.mark = self._reader.tell()
-        return msgspec.structs.asdict(self._current)
+        position = msgspec.structs.asdict(self._current)
+        if not self._current.raw_runs:  # release 0.16.0 can then continue the job
+            del position["raw_runs"]
+        return position
 
     def _open_next(self, *, use_hints: bool = True) -> bool:
         if self._next_file == len(self._files):
@@ -251,6 +287,7 @@ class FileSource:
             0,
             False,
         )
+        current.raw_runs, self._has_readable_record = [], False
         self._stack.close()
         self._prepare_file(self._next_file - 1)
         fields = self._hinted_fields if use_hints else dict
@@ -276,6 +313,7 @@ class FileSource:
         self._chunks = chunks.ChunkReader(
             file.name, self._reader, self._format, self._options, self._constants, self._types, checks
         )
+        self._raw = RawReader.of(request, self._reader) if self.may_return_raw_rows and not self._constants else None
         return True
 
     def _prepare_file(self, index: int) -> None:
@@ -358,6 +396,7 @@ class FileSource:
         if is_unchanged and saved.mark is not None and self._reader is not None:
             self._reader.seek(saved.mark)
             self._current.records, self._current.checksum = saved.records, saved.checksum
+            self._current.raw_runs = saved.raw_runs
             return
         if not self._skip_to(saved) and not self._matches_without_hints(saved):
             raise JobChanged(
@@ -369,13 +408,27 @@ class FileSource:
 
     def _skip_to(self, saved: Position) -> bool:
         """Skip the records that an earlier run has read, and return whether they are the same."""
-        json_rows = parquet_checksum.json_rows_in(saved.checksum, saved.records)
-        while self._current.records < json_rows and not self._current.is_at_end:
-            self._read_records(min(json_rows - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        for first, count in saved.raw_runs:
+            self._skip_records(first)
+            self._skip_raw_rows(first + count)
+        self._current.raw_runs = saved.raw_runs
+        self._skip_records(parquet_checksum.json_rows_in(saved.checksum, saved.records))
         reader = self._reader
         while self._current.records < saved.records and not self._current.is_at_end and isinstance(reader, ParquetRows):
             self._read_parquet_chunk(reader, BATCH_RECORDS, saved.records)
         return (self._current.records, self._current.checksum) == (saved.records, saved.checksum)
+
+    def _skip_records(self, stop: int) -> None:
+        while self._current.records < stop and not self._current.is_at_end:
+            self._read_records(min(stop - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+
+    def _skip_raw_rows(self, stop: int) -> None:
+        current, reader = self._current, self._reader
+        while current.records < stop and not current.is_at_end and isinstance(reader, CsvRows):
+            lines = reader.text.read_lines(min(stop - current.records, BATCH_RECORDS), BATCH_BYTES)
+            current.checksum = zlib.crc32("".join(lines).encode(errors="surrogatepass"), current.checksum)
+            current.records += len(lines)
+            current.is_at_end = not lines
 
     def _matches_without_hints(self, saved: Position) -> bool:
         """Like `_skip_to`, for records that the earlier run sent as strings, before the function had its type hints."""

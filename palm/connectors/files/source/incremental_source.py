@@ -14,7 +14,7 @@ from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.file_source import Position, content_version
 from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, FindRepeated
 from palm.connectors.files.source.partitions import Partitions
-from palm.connectors.files.source.recording_source import OpenedFile, RecordingSource
+from palm.connectors.files.source.recording_source import OpenedFile, RecordingSource, has_unreadable
 from palm.connectors.files.source.replaced_inputs import warn_of_replaced_inputs
 from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.core.text.printable import encodable
@@ -49,7 +49,7 @@ class IncrementalSource(RecordingSource):
 
     def _next_batch(self) -> Batch | None:
         batch = super()._next_batch()
-        if not isinstance(batch, RecordBatch) or Unreadable not in map(type, batch.payloads):
+        if not isinstance(batch, RecordBatch) or not has_unreadable(batch):
             return batch
         payloads = [
             Unreadable(with_reload_advice(payload.reason), payload.raw) if isinstance(payload, Unreadable) else payload

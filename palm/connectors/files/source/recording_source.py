@@ -15,6 +15,7 @@ from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import root_of
 from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.core.text.printable import encodable
+from palm.named_jobs.blocks.raw_rows import RawRows
 from palm.named_jobs.connector import Batch, RecordBatch, SourceJournal
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
@@ -31,6 +32,11 @@ class OpenedFile:
     unreadable_records: int = 0
     """Counts only those of this run, so a resumed file never passes for one without a readable row."""
     is_recorded: bool = False
+
+
+def has_unreadable(batch: Batch) -> bool:
+    """Whether a batch has a record that is known to be unreadable. Raw rows follow a readable one of their file."""
+    return not isinstance(batch.payloads, RawRows) and Unreadable in map(type, batch.payloads)
 
 
 class RecordingSource(FileSource):
@@ -76,7 +82,7 @@ class RecordingSource(FileSource):
         batch = super()._next_batch()
         # A whole file is a message whose id is its name, which the job would not accept a second time.
         may_be_read_again = isinstance(batch, RecordBatch) and not (batch.ids and FORMATS[self._format].is_whole)
-        if may_be_read_again and isinstance(batch, RecordBatch) and Unreadable in map(type, batch.payloads):
+        if may_be_read_again and isinstance(batch, RecordBatch) and has_unreadable(batch):
             for start, stop in pairwise([*batch.records, len(batch.payloads)]):
                 if opened := self._opened.get(batch.records[start].file or ""):
                     opened.unreadable_records += sum(isinstance(one, Unreadable) for one in batch.payloads[start:stop])

@@ -1,0 +1,149 @@
+"""Encodes the outcomes of a block's rows for its client."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import Any, NamedTuple, Sequence
+
+import msgspec
+
+from palm.connectors.files.formats.parquet import import_pyarrow
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.direct.messages import Failed
+from palm.direct.worker.flat_functions import FlatFunction
+from palm.direct.worker.flat_rows import encode_cells
+from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, classes_of, results_in, with_flat
+from palm.errors import BadRequest
+from palm.named_jobs.blocks.messages import BlockAnswer
+from palm.named_jobs.blocks.results import NO_OUTCOME, ResultBlock
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.sender import with_digits
+
+FULL_ANSWER_BYTES = 8 << 20
+"""The size at which further outcomes wait for the next answer. Such results gain nothing from blocks."""
+
+SAMPLE_RESULTS = 16
+
+
+class EndedRows(NamedTuple):
+    """Rows in ascending order, with their `Outcome`s. A row whose outcome is None is reported elsewhere.
+
+    Attributes:
+        payloads: Those of the rows. They are empty if the results do not depend on them.
+        cells: The fields of their flat results.
+    """
+
+    sequences: Sequence[int]
+    payloads: Sequence[bytes]
+    outcomes: list[Any]
+    cells: list[Any]
+
+
+class AnswerEncoder:
+    """Encodes the outcomes of one job.
+
+    Attributes:
+        keeps_digits: Whether results get the digits of their payloads back. See `send_all`.
+    """
+
+    def __init__(self, flat: FlatFunction | None, types: JobTypes, *, has_sinks: bool) -> None:
+        self.keeps_digits = has_sinks and types.has_untyped_results()
+        self._fields = flat.result_fields if flat else {}
+        self._model = flat.result_model if flat else None
+        self._types = types
+
+    def fill(self, answer: BlockAnswer, ended: deque[EndedRows], schema: bytes | None) -> None:
+        """Move outcomes from `ended` to the answer, until it is full. With a `schema`, also add their tables."""
+        free_bytes = FULL_ANSWER_BYTES
+        while ended:
+            rows = ended.popleft()
+            part = BlockAnswer()
+            is_divisible = len(rows.sequences) > 1
+            size_bytes = self._estimate_bytes(rows)
+            if size_bytes <= FULL_ANSWER_BYTES or not is_divisible:
+                size_bytes = self._encode(part, rows, schema)
+            if size_bytes > FULL_ANSWER_BYTES and is_divisible:
+                ended.extendleft(reversed(self._halves(rows)))
+                answer.is_slow = True
+            elif size_bytes > PAYLOAD_CEILING_BYTES - FULL_ANSWER_BYTES:  # only a single row's results can be streamed
+                answer.returned += rows.sequences
+            else:
+                answer.results += part.results
+                answer.streams |= part.streams
+                answer.failed |= part.failed
+                if (free_bytes := free_bytes - size_bytes) <= 0:
+                    return
+
+    def _estimate_bytes(self, rows: EndedRows) -> int:
+        """Estimate the size before encoding, because thousands of results may refer to one large value."""
+        if not rows.cells:
+            return sum(map(len, results_in(rows.outcomes)))
+        sample = rows.cells[: SAMPLE_RESULTS * len(self._fields)]
+        return len(msgspec.json.encode(sample)) * len(rows.cells) // len(sample)
+
+    def _halves(self, rows: EndedRows) -> list[EndedRows]:
+        half = len(rows.sequences) // 2
+        cut = len(self._fields) * sum(len(outcome) for outcome in rows.outcomes[:half] if type(outcome) is tuple)
+        return [
+            EndedRows(rows.sequences[:half], rows.payloads[:half], rows.outcomes[:half], rows.cells[:cut]),
+            EndedRows(rows.sequences[half:], rows.payloads[half:], rows.outcomes[half:], rows.cells[cut:]),
+        ]
+
+    def _encode(self, answer: BlockAnswer, rows: EndedRows, schema: bytes | None) -> int:
+        """Add the rows to an empty answer, and return its size."""
+        sequences, payloads, outcomes, cells = rows
+        classes = classes_of(outcomes)
+        if not classes <= SUCCESS_CLASSES:
+            pairs = zip(sequences, outcomes, strict=True)
+            answer.failed = {number: (end.status, end.failure) for number, end in pairs if type(end) is Failed}
+            kept = [index for index, outcome in enumerate(outcomes) if type(outcome) in SUCCESS_CLASSES]
+            sequences, outcomes = [sequences[index] for index in kept], [outcomes[index] for index in kept]
+            payloads = payloads and [payloads[index] for index in kept]
+            classes &= SUCCESS_CLASSES
+        size_bytes = sum(len(failure) for _, failure in answer.failed.values())
+        if not sequences:
+            return size_bytes
+
+        are_flat = classes == {tuple} and bool(cells)
+        if are_flat and schema is not None and (stream := self._stream_of(cells, schema)):
+            answer.streams[sequences[0]] = stream
+            size_bytes += len(stream)
+        if are_flat and self._model is None:
+            names, data = list(self._fields), msgspec.json.encode(cells)
+        else:
+            outcomes = self._encoded(outcomes, cells, payloads)
+            names, data = [], msgspec.msgpack.encode(results_in(outcomes))
+        count = sequences[-1] + 1 - sequences[0]
+        answer.results = [ResultBlock(sequences[0], count, _counts_of(sequences, outcomes), names, data)]
+        return size_bytes + len(data)
+
+    def _encoded(self, outcomes: list[Any], cells: list[Any], payloads: Sequence[bytes]) -> list[Any]:
+        if cells:
+            results = encode_cells(self._fields, cells, self._model)
+            outcomes = results if outcomes.count(FLAT) == len(outcomes) else with_flat(outcomes, iter(results))
+        if payloads and self._types.may_lose_digits(b"\n".join(payloads)):
+            pairs = zip(outcomes, payloads, strict=True)
+            outcomes = [list(with_digits(results_in([outcome]), payload, self._types)) for outcome, payload in pairs]
+        return outcomes
+
+    def _stream_of(self, cells: list[Any], schema: bytes) -> bytes | None:
+        with suppress(BadRequest):  # without pyarrow, the client makes the table
+            import_pyarrow()
+            from palm.connectors.files.sink.block_tables import encode_stream
+
+            return encode_stream(self._fields, cells, schema, self._types.result())
+        return None
+
+
+def _counts_of(sequences: Sequence[int], outcomes: list[Any]) -> list[int]:
+    """Return `ResultBlock.counts` for rows that have succeeded."""
+    span = range(sequences[0], sequences[-1] + 1)
+    classes = classes_of(outcomes)
+    if len(span) == len(sequences) and (classes == {bytes} or outcomes.count(FLAT) == len(outcomes)):
+        return []
+    counts = [1 if type(outcome) is bytes else len(outcome) for outcome in outcomes]
+    if len(span) == len(sequences):
+        return counts
+    by_sequence = dict(zip(sequences, counts, strict=True))
+    return [by_sequence.get(sequence, NO_OUTCOME) for sequence in span]

@@ -1,0 +1,82 @@
+"""`BlockJob`, the state that the blocks of one job share on a worker, including the verdict on its speed."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Callable
+
+import msgspec
+
+from palm.core.message import Header
+from palm.core.route import Stage
+from palm.direct.worker.blocks.answers import AnswerEncoder
+from palm.direct.worker.flat_rows import FlatLoop
+from palm.direct.worker.worker import Worker
+from palm.named_jobs.blocks.messages import NewBlock
+from palm.named_jobs.job_types import JobTypes
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.queues.retries import Retries
+
+TURN_NS = 8_000_000
+"""How long the calls of a turn last. With the encoding of their results, an answer takes about 10 ms."""
+
+MAX_ROW_NS = 20_000
+"""The time that a row of a block may take. No request to a service is this quick, so a crash repeats few of those."""
+
+MAX_SLOW_TURNS = 16
+"""How many turns in a row must be slow before the job is. A busy machine often delays a few."""
+
+
+def can_run_blocks(worker: Worker, header: Header) -> bool:
+    """Whether this worker may call a function for the rows of blocks, which have this header."""
+    instance, function = worker.instance, header.target.function
+    kind = instance.settings.traits.kind
+    if function not in instance.functions or not kind.runs_directly or kind.maps or kind.names_branches:
+        return False
+    options = options_of(instance.functions[function])
+    if options.at_most_once or options.rate or options.timeout_ns is not None:
+        return False
+    if worker.is_recording or not worker.is_written_in_python(function):
+        return False
+    return not instance.denial_reason(header)
+
+
+class BlockJob:
+    """Implements `SliceLimit` for the block whose turn it is.
+
+    Attributes:
+        loop: The loop of calls if the function is flat. Other functions run through the scheduler.
+        retries: Decides about the rows that have raised in that loop.
+    """
+
+    def __init__(self, worker: Worker, first_block: NewBlock) -> None:
+        instance, name = worker.instance, first_block.function
+        self.function = name
+        self.is_slice_over = False
+        self.slice_ends_at = inf
+        self.is_block_closed: Callable[[], bool] = lambda: False
+        self.types = JobTypes((Stage(instance.name, name),), lambda stage: worker.columns[stage.function])
+        self.types.source, self.types.marked = msgspec.json.decode(first_block.types)
+        self.types.fetch_result()
+        self._capacity = instance.capacities[name]
+        self.flat = worker.flat_function(name, with_models=True, with_retries=True) if self._capacity.is_plain else None
+        self.loop = None if self.flat is None else FlatLoop(instance, name, self.flat, self)
+        self.retries = Retries(
+            instance.host, name, options_of(instance.functions[name]), instance.invoker.stats_of[name]
+        )
+        self.encoder = AnswerEncoder(self.flat, self.types, has_sinks=first_block.has_sinks)
+        self._slow_turns = 0
+
+    def is_cancelled(self) -> bool:
+        return self.is_block_closed()
+
+    def judge_turn(self, rows: int, took_ns: int) -> bool | None:
+        """Count a turn, and return whether the function is slow, or None if that is not known yet."""
+        if self._capacity.is_plain:  # only the last row can have overrun the turn, and a busy machine may be to blame
+            took_ns = min(took_ns, TURN_NS)
+        took_ns //= self._capacity.batch or 1  # each row of a batch has been counted with the time of the whole call
+        if took_ns < rows * MAX_ROW_NS:
+            self._slow_turns = 0
+            return False
+        self._slow_turns += 1
+        return True if self._slow_turns >= MAX_SLOW_TURNS else None

@@ -1,0 +1,326 @@
+"""Keeps the blocks of ordinary jobs in a server's process, and lets them take turns.
+
+Each request gives its block one *turn*: the block is parsed if it is new, its next rows run for `TURN_NS`, and their
+outcomes are the answer. No row starts without a request, which bounds the calls that a crash repeats. One block has
+its turn at a time, so another message waits for at most one.
+
+Everything here runs on the event loop, except for the work that it gives to the executor.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from functools import partial
+from typing import Any, Callable
+
+import msgspec
+
+from palm.core.message import Header, JobId, Status
+from palm.core.text.names import SHIPPED
+from palm.direct.worker.blocks.calls import PORTION_ROWS, BlockCalls
+from palm.direct.worker.blocks.job import TURN_NS, BlockJob, can_run_blocks
+from palm.direct.worker.blocks.rows import BlockRows
+from palm.direct.worker.row_messages import local_header
+from palm.direct.worker.worker import REMEMBERED_RUNS, Worker
+from palm.errors import format_exception_line
+from palm.named_jobs.blocks.messages import REQUEST_MARK, BlockAnswer, BlockRequest, NewBlock
+from palm.ports.host import Timer
+from palm.runtime.user_code.queues.invocation import Invocation
+
+CONTENDED_SLICE_NS = 1_000_000
+"""How long a flat function keeps its thread if other messages need it too."""
+
+OVERDUE_NS = 500_000_000
+"""How long a request waits for a slow row, or for its turn. Its block then returns the rows that have not started."""
+
+KEEP_NS = 30_000_000_000
+"""How long a block waits for its next request."""
+
+_decode_request = msgspec.msgpack.Decoder(BlockRequest).decode
+
+
+class BlockQueue:
+    """The blocks of one instance."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.worker = worker
+        self.blocks: dict[tuple[JobId, int], _Block] = {}
+        self._jobs: OrderedDict[tuple[JobId, str], BlockJob] = OrderedDict()
+        self._waiting: deque[_Block] = deque()
+        self._has_turn: _Block | None = None
+
+    @property
+    def is_encoding(self) -> bool:
+        return self._has_turn is not None and self._has_turn.is_encoding
+
+    def on_request(self, message: Invocation, payload: bytes) -> None:
+        batch = message.effect.batch
+        try:
+            request = _decode_request(memoryview(payload)[len(REQUEST_MARK) :])
+        except msgspec.DecodeError:
+            self.send(message, BlockAnswer(is_slow=True))
+            return
+        key = batch.header.job, request.first
+        block = self.blocks.get(key)
+        # The rows of a lost request go singly. They may have run elsewhere, and one of them may crash its worker.
+        if block is None and request.block is not None and not batch.deaths and message.attempt(0) == 1:
+            header = local_header(self.worker.instance, batch.header, [request.block.function], self.worker.numbers)
+            if batch.header.target.function != SHIPPED or not can_run_blocks(self.worker, header):
+                self.send(message, BlockAnswer(is_slow=True))
+                return
+            block = self.blocks[key] = _Block(self, key, header, request.block)
+        if block is None or block.message is not None:
+            self.send(message, BlockAnswer())
+        else:
+            block.on_request(message, request.schema)
+
+    def close_cancelled(self) -> None:
+        for block in list(self.blocks.values()):
+            if block.message is not None and block.message.is_cancelled(0):
+                block.close()
+
+    def send(self, message: Invocation, answer: BlockAnswer) -> None:
+        instance = self.worker.instance
+        answer.peer = instance.host.transport.peer
+        instance.invoker.context.reporter.finish_soon(message, [0], [msgspec.msgpack.encode(answer)])
+
+    def job_for(self, id: JobId, block: NewBlock) -> BlockJob:
+        """Only the block whose turn it is may call this, on any thread."""
+        key = id, block.function
+        if key in self._jobs:
+            self._jobs[key].types.add_dumped(block.types)
+        else:
+            self._jobs[key] = BlockJob(self.worker, block)
+        self._jobs.move_to_end(key)
+        if len(self._jobs) > REMEMBERED_RUNS:
+            self._jobs.popitem(last=False)
+        return self._jobs[key]
+
+    def wait_for_turn(self, block: _Block) -> None:
+        self._waiting.append(block)
+        self._begin_turn()
+
+    def end_turn(self, block: _Block) -> None:
+        """Take a block's turn away, or its place in the queue."""
+        if block is self._has_turn:
+            self._has_turn = None
+            self.worker.instance.host.call_soon(self._begin_turn)  # after its answer has been sent
+        elif block in self._waiting:
+            self._waiting.remove(block)
+
+    def _begin_turn(self) -> None:
+        if self._has_turn is None and self._waiting:
+            self._has_turn = self._waiting.popleft()
+            self._has_turn.begin_turn()
+
+
+class _Block:
+    """One block, from its first request to its last answer.
+
+    Attributes:
+        message: The request that has not been answered, if any.
+        is_encoding: Whether the executor has its answer to encode.
+    """
+
+    def __init__(self, queue: BlockQueue, key: tuple[JobId, int], header: Header, content: NewBlock) -> None:
+        self.message: Invocation | None = None
+        self._queue = queue
+        self._instance = queue.worker.instance
+        self._host = self._instance.host
+        self._key = key
+        self._header = header
+        self._content = content
+        self._schema: bytes | None = None
+        self._job: BlockJob
+        self._calls: BlockCalls | None = None
+        """None until the block has been parsed."""
+        self._unreadable: dict[int, str] = {}
+        self._timer: Timer | None = None
+        self._last_portion_timer: Timer | None = None
+        self._is_executing = False
+        """Whether the executor has work of this block, which then keeps its turn."""
+        self.is_encoding = False
+        self._stats_before: tuple[int, int] | None = None
+        """The function's count and run time when a turn in the scheduler began, until it ends."""
+
+    def on_request(self, message: Invocation, schema: bytes | None) -> None:
+        self.message, self._schema = message, schema
+        calls = self._calls
+        if calls is None or calls.has_unstarted and not calls.ended and not self._is_executing:
+            self._set_timer(OVERDUE_NS, self._on_overdue)
+            self._queue.wait_for_turn(self)
+        else:
+            self._set_timer(None)
+            self._on_finished()
+
+    def close(self) -> None:
+        self._set_timer(None)
+        if self._last_portion_timer is not None:
+            self._last_portion_timer.cancel()
+        self._queue.blocks.pop(self._key, None)
+        if self._calls is not None:
+            self._calls.close()
+        if self.message is not None:
+            message, self.message = self.message, None
+            self._instance.invoker.context.reporter.finish_soon(message, [0], [Status.CANCELLED])
+        self._end_turn()
+
+    # -- a turn -------------------------------------------------------------------------------------------------------
+
+    def begin_turn(self) -> None:
+        calls = self._calls
+        if not self._instance.can_run(self._content.function):
+            self._give_up(is_slow=None)
+        elif calls is None:
+            self._execute(self._parse, self._on_parsed)
+        elif not calls.has_unstarted:  # no row is readable
+            self._answer()
+        elif calls.can_loop:
+            self._run_slice(calls, self._host.now() + TURN_NS)
+        else:
+            stats = self._instance.invoker.stats_of[self._job.function]
+            self._stats_before = stats.count, stats.run_time_ns
+            self._set_timer(TURN_NS, self._end_scheduled_turn)
+            self._feed_scheduler(calls)
+
+    def _parse(self) -> tuple[BlockJob, BlockRows]:
+        job, first = self._key
+        return self._queue.job_for(job, self._content), BlockRows(first, self._content)
+
+    def _on_parsed(self, parsed: tuple[BlockJob, BlockRows]) -> None:
+        self._job, rows = parsed
+        self._unreadable = rows.unreadable
+        self._calls = BlockCalls(self._queue.worker, self._job, self._header, rows, self._on_finished)
+        self.begin_turn()
+
+    def _run_slice(self, calls: BlockCalls, turn_ends_at: int, earlier_ns: int = 0) -> None:
+        duration_ns = turn_ends_at - self._host.now()
+        if self._instance.scheduler.is_main_thread_contended():
+            duration_ns = min(duration_ns, CONTENDED_SLICE_NS)
+        request = self.message
+
+        def on_end(slice_ns: int) -> None:
+            self._is_executing = False
+            took_ns = earlier_ns + slice_ns
+            if request is not self.message:  # it has been answered without the last row, or cancelled
+                calls.collect(took_ns)
+                calls.return_unstarted()
+                self._end_turn()
+                self._on_finished()
+            elif self._host.now() < turn_ends_at and calls.has_unstarted:
+                self._run_slice(calls, turn_ends_at, took_ns)
+            else:
+                self._encode_and_answer(calls, self._job.judge_turn(calls.collect(took_ns), took_ns))
+
+        self._is_executing = True
+        self._instance.note_split_progress(self._job.function)
+        calls.run_slice(duration_ns, on_end)
+
+    def _feed_scheduler(self, calls: BlockCalls) -> None:
+        if calls.has_unstarted and calls.scheduled < PORTION_ROWS // 2:
+            calls.submit_portion()
+            if not calls.has_unstarted:  # no later turn would notice that these rows are slow
+                self._last_portion_timer = self._host.call_at(self._host.now() + OVERDUE_NS, calls.return_unstarted)
+        elif not calls.scheduled:
+            self._end_scheduled_turn()
+
+    def _end_scheduled_turn(self) -> None:
+        assert self._stats_before is not None, "the turn has begun"
+        stats, (count, run_time_ns) = self._instance.invoker.stats_of[self._job.function], self._stats_before
+        self._stats_before = None
+        self._answer(self._job.judge_turn(stats.count - count, stats.run_time_ns - run_time_ns))
+
+    def _on_finished(self) -> None:
+        """Continue after some rows have finished in the scheduler, or while only running rows are left."""
+        calls = self._calls
+        if calls is None or self.message is None or self.is_encoding:
+            return
+        if self._stats_before is not None:
+            self._feed_scheduler(calls)
+        elif calls.ended or not (calls.has_unstarted or calls.is_running):
+            self._answer()
+        elif calls.has_news and self._timer is None:
+            self._set_timer(TURN_NS, self._answer)
+
+    def _on_overdue(self) -> None:
+        if self._queue.is_encoding:  # which imports pyarrow the first time
+            self._set_timer(OVERDUE_NS, self._on_overdue)
+        else:
+            self._give_up(is_slow=True)
+
+    def _give_up(self, *, is_slow: bool | None) -> None:
+        if self._calls is not None:
+            self._calls.return_unstarted()
+        self._answer(is_slow)
+
+    def _end_turn(self) -> None:
+        self._stats_before = None
+        if not self._is_executing:
+            self._queue.end_turn(self)
+
+    # -- answers ------------------------------------------------------------------------------------------------------
+
+    def _encode_and_answer(self, calls: BlockCalls, is_slow: bool | None) -> None:
+        """Encode the outcomes on the functions' thread, because the event loop must not wait for pyarrow."""
+        answer = BlockAnswer(is_slow=is_slow)
+        self._set_timer(None)
+        self.is_encoding = True
+        fill = partial(self._job.encoder.fill, answer, calls.ended, self._schema)
+        self._execute(fill, lambda _: self._send(answer))
+
+    def _answer(self, is_slow: bool | None = None) -> None:
+        answer = BlockAnswer(is_slow=is_slow)
+        if self._calls is not None:
+            self._calls.collect()
+            self._job.encoder.fill(answer, self._calls.ended, None)
+        self._send(answer)
+
+    def _send(self, answer: BlockAnswer) -> None:
+        message, calls = self.message, self._calls
+        assert message is not None, "only a request is answered"
+        self.message, self.is_encoding = None, False
+        answer.unreadable, self._unreadable = self._unreadable, {}
+        if calls is not None:
+            if answer.is_slow:
+                calls.return_unstarted()
+            answer.returned, calls.returned = answer.returned + calls.returned, []
+            answer.has_more = calls.has_unstarted or calls.has_news or calls.is_running
+            answer.is_waiting = not calls.has_unstarted
+        self._queue.send(message, answer)
+        if answer.has_more:
+            self._set_timer(KEEP_NS, self.close)
+            self._end_turn()
+        else:
+            self.close()
+
+    # -- helpers ------------------------------------------------------------------------------------------------------
+
+    def _execute(self, work: Callable[[], Any], on_end: Callable[[Any], None]) -> None:
+        """Run `work` on the functions' thread. If it raises, the rest of the block goes row by row."""
+
+        def run(_: None) -> Any:
+            try:
+                return work()
+            except Exception as error:  # the request is malformed
+                return error
+
+        def end(values: list[Any]) -> None:
+            self._is_executing = False
+            if self.message is None:
+                self._end_turn()
+            elif isinstance(error := values[0], Exception):
+                text = format_exception_line(type(error).__name__, str(error))
+                self._instance.invoker.context.warn(f"the rows of a block will run one by one: {text}")
+                message, self.message = self.message, None
+                self._queue.send(message, BlockAnswer(is_slow=True))
+                self.close()
+            else:
+                on_end(values[0])
+
+        self._is_executing = True
+        self._instance.invoker.executor.execute(SHIPPED, run, [None], end)
+
+    def _set_timer(self, delay_ns: int | None, callback: Callable[[], None] = lambda: None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if delay_ns is None else self._host.call_at(self._host.now() + delay_ns, callback)

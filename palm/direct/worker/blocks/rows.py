@@ -1,0 +1,65 @@
+"""The readable rows of a block, as messages of the worker's own instance with the ids and records that they have in
+their job.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from typing import Any, Iterator, Mapping, Sequence
+
+from palm.core.message import Batch, Header
+from palm.named_jobs.blocks.messages import NewBlock
+from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.wire.metadata import encode_metadata
+from palm.wire.source_record import NO_RECORD, encode_record
+
+
+class BlockRows(Mapping[int, bytes]):
+    """Parses a block. As a mapping, it encodes the metadata of a row on demand, because few functions look at it.
+
+    Attributes:
+        sequences: The sequence number of each row in its job.
+        payloads: The payload of each row.
+        unreadable: The reason for each row that is left out, by its sequence number.
+    """
+
+    def __init__(self, first: int, block: NewBlock) -> None:
+        payloads, reasons = block.rows.parse() if isinstance(block.rows, RawRows) else (block.rows, {})
+        self.sequences: Sequence[int] = block.sequences or range(first, first + len(payloads))
+        self.payloads = payloads
+        self.unreadable = {self.sequences[index]: reason for index, reason in reasons.items()}
+        if reasons:
+            self.payloads = [payload for index, payload in enumerate(payloads) if index not in reasons]
+            self.sequences = [sequence for sequence in self.sequences if sequence not in self.unreadable]
+        self._prefix = block.prefix
+        self._records = block.records
+        self._record_starts = list(block.records)
+        self._encoded: dict[int, bytes] = {}
+
+    def batch(self, header: Header, indexes: range, *, tries: int = 0, as_json: bool = True) -> Batch:
+        """Return some of the rows as messages. Without `as_json`, they may be held by column."""
+        part = slice(indexes.start, indexes.stop)
+        payloads: Any = self.payloads if len(indexes) == len(self) else self.payloads[part]
+        payloads = list(payloads) if as_json else payloads
+        return Batch(header, 0, self.sequences[part], payloads, tries=tries, metadata=self)
+
+    def payloads_of(self, sequences: Sequence[int]) -> list[bytes]:
+        """Return the payloads of the rows with these sequence numbers, which must be in ascending order."""
+        start, stop = bisect_left(self.sequences, sequences[0]), bisect_right(self.sequences, sequences[-1])
+        if stop - start == len(sequences):
+            return list(self.payloads[start:stop])
+        return [self.payloads[bisect_left(self.sequences, sequence)] for sequence in sequences]
+
+    def __getitem__(self, sequence: int) -> bytes:
+        run = bisect_right(self._record_starts, sequence)
+        if run not in self._encoded:  # consecutive lines share their metadata
+            start = self._record_starts[run - 1] if run else sequence
+            record = encode_record(self._records.get(start, NO_RECORD), start)
+            self._encoded[run] = encode_metadata(id=self._prefix, id_offset=0, record=record)
+        return self._encoded[run]
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.sequences)
+
+    def __len__(self) -> int:
+        return len(self.sequences)

@@ -1,0 +1,139 @@
+"""The server of the tests of blocks. Each function returns its row's id and record, so that these are compared too."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+
+import palm
+
+RAISES, DROPPED, FLAKY, ODD, POISON, SLOW, LONGER = range(90, 97)
+"""The numbers of nights with a special effect."""
+
+
+@dataclass
+class Stay:
+    id: int
+    guest: str
+    nights: int
+    rate: Decimal | None
+    day: date
+
+
+@dataclass
+class PlainStay:
+    id: int
+    guest: str
+    nights: int
+
+
+@dataclass
+class Bill:
+    id: int
+    guest: str
+    amount: Decimal | None
+    day: date
+    origin: str
+
+
+class StayModel(pydantic.BaseModel):
+    id: int
+    guest: str
+    nights: int
+    rate: Decimal | None
+    day: date
+
+
+class BillModel(pydantic.BaseModel):
+    id: int
+    guest: str
+    amount: Decimal | None
+    day: date
+    origin: str
+
+
+class Hotel(palm.RegisteredServer):
+    def record(self, stay: Stay) -> Bill | None:
+        return self._bill(stay)
+
+    def plain(self, stay: PlainStay) -> Bill | None:
+        return self._bill(Stay(stay.id, stay.guest, stay.nights, Decimal(2), date(2026, 1, 1)))
+
+    @palm.rpc
+    def arguments(self, id: int, guest: str, nights: int, rate: Decimal | None, day: date) -> Bill | None:
+        return self._bill(Stay(id, guest, nights, rate, day))
+
+    def model(self, stay: StayModel) -> BillModel | None:
+        bill = self._bill(Stay(**vars(stay)))
+        return bill and BillModel(**vars(bill))
+
+    def generator(self, stay: Stay) -> Iterator[Bill]:
+        if bill := self._bill(stay):
+            yield from [bill] * (stay.nights % 3)
+
+    def untyped(self, stay: dict[str, Any]) -> dict[str, Any]:
+        self._misbehave(int(stay["nights"]))
+        return stay | {"origin": self._origin()}
+
+    def text(self, stay: Stay) -> str:
+        return f"{self._bill(stay)}"
+
+    @palm.function(retries=2, backoff=0.05)
+    def retried(self, stay: Stay) -> Bill | None:
+        return self._bill(stay)
+
+    @palm.function(retries=1, backoff=0.05)
+    async def coroutine(self, stay: Stay) -> Bill | None:
+        return self._bill(stay)
+
+    @palm.function(batch=8)
+    def batched(self, stays: list[PlainStay]) -> list[PlainStay]:
+        return stays
+
+    @palm.function(timeout=60)
+    def with_timeout(self, stay: PlainStay) -> PlainStay:
+        return stay
+
+    @palm.function(rate="1000000/s")
+    def with_rate(self, stay: PlainStay) -> PlainStay:
+        return stay
+
+    def repeat_guest(self, stay: PlainStay) -> PlainStay:
+        return PlainStay(stay.id, stay.guest * (2000 if stay.id > 1500 else 1), stay.nights)
+
+    def ping(self, message: bytes) -> bytes:
+        return message
+
+    def _bill(self, stay: Stay) -> Bill | None:
+        self._misbehave(stay.nights)
+        if stay.nights == DROPPED:
+            return None
+        amount = Decimal("NaN") if stay.nights == ODD else stay.rate and stay.rate * stay.nights
+        return Bill(stay.id, stay.guest.title(), amount, stay.day, self._origin())
+
+    def _origin(self) -> str:
+        message = self.message
+        return f"{message.id.rpartition(':')[2]} {message.record.file} {message.record.line} {dict(message.headers)}"
+
+    def _misbehave(self, nights: int) -> None:
+        if nights == RAISES or nights == FLAKY and self.message.tries == 1:
+            raise ValueError("no room")
+        if nights == POISON:
+            os._exit(1)
+        if nights == SLOW:
+            time.sleep(20)
+        if nights == LONGER:
+            time.sleep(0.0003)
+
+
+class GuardedHotel(Hotel):
+    @palm.middleware
+    def guard(self, call: Any) -> Iterator[None]:
+        yield

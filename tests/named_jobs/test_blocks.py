@@ -1,0 +1,305 @@
+"""When a file job uses blocks, and what operators and other callers notice of them."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import re
+from collections import Counter
+
+import pyarrow.parquet
+import pytest
+
+from palm import Files, Table
+from palm.direct.worker.blocks import answers
+from palm.direct.worker.blocks.job import TURN_NS
+from palm.errors import DeadLettered
+from palm.named_jobs.blocks import dispatcher, sender
+from palm.runtime.client.observer import observe
+from palm.testing import Simulation
+from tests.direct.fast_path import take_fast_path
+from tests.direct.test_model_of_direct_jobs import supervise
+from tests.named_jobs.block_servers import FLAKY, LONGER, POISON, RAISES, SLOW, GuardedHotel, Hotel
+
+ROWS = 3000
+QUICK_S = 1e-5
+
+
+@pytest.fixture
+def sim():
+    with Simulation(seed=1) as simulation:
+        yield simulation
+
+
+@pytest.fixture
+def in_blocks(monkeypatch):
+    """The sequence numbers of the rows that have succeeded in blocks."""
+    sequences, on_answer = [], dispatcher.Dispatcher.on_answer
+
+    def observed(self, answer):
+        sequences.extend(sequence for results in answer.results for sequence in results.sequences())
+        on_answer(self, answer)
+
+    take_fast_path(monkeypatch)
+    monkeypatch.setattr(dispatcher.Dispatcher, "on_answer", observed)
+    monkeypatch.setattr(dispatcher, "HELD_BACK_AFTER_ROWS", 256)
+    return sequences
+
+
+def write_stays(sim, count=ROWS, nights=lambda id: 2, name="in.csv", **options):
+    rows = (f"{id},a guest from afar,{nights(id)},19.99,2026-03-04\n" for id in range(count))
+    (sim.folder / name).write_text("id,guest,nights,rate,day\n" + "".join(rows))
+    return Files(sim.folder / name, **options)
+
+
+def stored_source(sim):
+    with sim.journal.transaction(read_only=True) as tx:
+        return tx.execute("SELECT source FROM palm_jobs")[0][0]
+
+
+def start(sim, source, route, **options):
+    async def begin():
+        running.append(asyncio.ensure_future(client.run("job", source, route, max_failures=None, **options)))
+
+    client, running = sim.async_client(), []
+    sim.complete(begin())
+    return running[0]
+
+
+@pytest.mark.parametrize(
+    ("server", "function"),
+    [(Hotel, "record"), (Hotel, "untyped"), (Hotel, "retried"), (Hotel, "coroutine"), (GuardedHotel, "record")],
+)
+def test_quick_function_gets_blocks_and_each_row_is_one_handling_event(sim, in_blocks, server, function):
+    sim.serve(server, name="hotel", instances=2, service_s=QUICK_S)
+
+    run = sim.client().run("job", write_stays(sim), f"hotel.{function}")
+
+    assert run.ledger.delivered == sim.count("handling") == ROWS
+    assert len(in_blocks) > ROWS / 2
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+def test_other_formats_get_blocks(sim, in_blocks, suffix):
+    rows = [{"id": id, "guest": "ann", "nights": 2} for id in range(ROWS)]
+    (sim.folder / "in.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), sim.folder / "in.parquet")
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    assert sim.client().run("job", Files(sim.folder / f"in.{suffix}"), "hotel.plain").ledger.delivered == ROWS
+    assert len(in_blocks) > ROWS / 4
+
+
+@pytest.mark.parametrize(
+    ("route", "options", "settings"),
+    [
+        ("hotel.plain", {"window": 5000}, {}),
+        ("hotel.plain", {"deadline": 60}, {}),
+        ("hotel.with_timeout", {}, {}),
+        ("hotel.with_rate", {}, {}),
+        (["hotel.repeat_guest", "hotel.plain"], {}, {}),
+        ("hotel.plain", {}, {"shipped_jobs": False}),
+        ("hotel.plain", {}, {"service_s": 0.002}),
+    ],
+)
+def test_job_stays_row_by_row(sim, in_blocks, route, options, settings):
+    sim.serve(Hotel, name="hotel", **{"service_s": 0} | settings)
+
+    assert sim.client().run("job", write_stays(sim, 1500), route, **options).ledger.delivered == 1500
+    assert not in_blocks
+
+
+def test_workers_of_another_release_get_single_rows_and_the_job_is_not_marked(sim, in_blocks, monkeypatch):
+    monkeypatch.setattr(sender, "RELEASE", "99.0.0")
+    sim.serve(Hotel, name="hotel", service_s=0)
+
+    sim.client().run("job", source := write_stays(sim), "hotel.plain")
+
+    assert not in_blocks and stored_source(sim) == source.describe()
+
+
+def test_blocks_end_when_the_function_becomes_slow_and_return_when_it_is_quick_again(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=0)
+    source = write_stays(sim, 16_000, lambda id: LONGER if 2000 <= id < 3000 else 2)
+
+    assert sim.client().run("job", source, "hotel.plain").ledger.delivered == sim.count("handling") == 16_000
+    assert {1999, 15_999} <= set(in_blocks) and 2999 not in in_blocks
+
+
+def test_one_delay_does_not_end_blocks(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    sim.when("handling", lambda name: sim.freeze(name, 0.2), nth=2000)
+
+    sim.client().run("job", write_stays(sim), "hotel.plain")
+
+    assert set(range(1500, ROWS)) <= set(in_blocks)
+
+
+@pytest.mark.parametrize("function", ["record", "untyped"])
+def test_other_rows_end_while_one_is_stuck(sim, in_blocks, function):
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+    running = start(sim, write_stays(sim, nights=lambda id: SLOW if id == 2000 else 2), f"hotel.{function}")
+
+    sim.run(15)
+    assert sim.client().named_jobs.info("job").ledger.delivered == ROWS - 1 and 1999 in in_blocks
+    sim.run(10)
+    assert running.result().ledger.delivered == sim.count("handling") == ROWS
+
+
+def test_row_that_waits_for_a_retry_runs_as_often_as_a_single_row(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    source = write_stays(sim, nights=lambda id: {2000: FLAKY, 2500: RAISES}.get(id, 2))
+
+    run = sim.client().run("job", source, "hotel.retried", max_failures=1)
+
+    [failure] = run.failures()
+    assert failure.sequence == 2500 and "3 tries" in str(failure.error)
+    assert 2000 in in_blocks and sim.count("handling") == ROWS + 3
+
+
+def test_poison_row_is_isolated(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+    supervise(sim, "hotel", 2)
+    source = write_stays(sim, nights=lambda id: POISON if id == 2500 else 2)
+
+    run = sim.client().run("job", source, "hotel.record", max_failures=1)
+
+    [failure] = run.failures()
+    assert failure.sequence == 2500 and isinstance(failure.error, DeadLettered)
+    assert run.ledger.delivered == ROWS - 1 and in_blocks
+
+
+@pytest.mark.parametrize("fault", ["crash", "drain"])
+def test_crash_repeats_at_most_one_answer_and_a_drain_nothing(sim, in_blocks, fault):
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+    sim.when("handling", getattr(sim, fault), nth=4500)
+
+    assert sim.client().run("job", write_stays(sim, 6000), "hotel.plain").ledger.delivered == 6000
+    assert sim.count("handling") - 6000 <= (TURN_NS / 1e9 / QUICK_S if fault == "crash" else 0)
+
+
+def test_job_continues_on_workers_that_refuse_blocks(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    def replace(name):
+        sim.crash(name)
+        specs = sim.cluster._specs
+        specs["hotel"] = dataclasses.replace(specs["hotel"], takes_shipped=False)
+        sim.at(sim.now + 1, lambda: sim.restart(name))
+
+    sim.when("handling", replace, nth=2000)
+
+    assert sim.client().run("job", write_stays(sim), "hotel.plain").ledger.delivered == ROWS
+    assert in_blocks and ROWS - 1 not in in_blocks
+
+
+def test_call_waits_for_at_most_one_answer(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    caller = sim.client()
+    caller.call("hotel.ping", b"")
+    began = sim.now
+    caller.call("hotel.ping", b"")
+    idle_s, waits = sim.now - began, []
+    running = start(sim, write_stays(sim, 8000), "hotel.plain")
+
+    while not running.done():
+        began, is_in_blocks = sim.now, bool(in_blocks)
+        caller.call("hotel.ping", b"")
+        waits += [sim.now - began] * is_in_blocks
+
+    assert len(waits) > 3 and max(waits) < idle_s + 0.01
+
+
+@pytest.mark.parametrize("function", ["record", "untyped"])
+def test_monitoring_counts_rows(sim, in_blocks, function):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    source = write_stays(sim, nights=lambda id: RAISES if id == 2500 else 2)
+    client = sim.client()
+
+    client.run("job", source, f"hotel.{function}", max_failures=1)
+    sim.run(12)
+
+    seen = sim.client().operate(observe)
+    [counts] = [counts for counts in seen.instances[0].functions if counts.ended]
+    assert (counts.name, counts.ended, counts.failed) == (function, ROWS, 1)
+    assert not re.search(r"\b_shipped", repr(seen)) and in_blocks
+
+
+def test_large_results_are_divided_among_answers_without_repeating_a_call(sim, in_blocks, monkeypatch):
+    monkeypatch.setattr(answers, "FULL_ANSWER_BYTES", 1 << 20)
+    sizes, on_answer = [], dispatcher.Dispatcher.on_answer
+    monkeypatch.setattr(
+        dispatcher.Dispatcher,
+        "on_answer",
+        lambda self, answer: (sizes.append(sum(len(one.data) for one in answer.results)), on_answer(self, answer)),
+    )
+    sim.serve(Hotel, name="hotel", service_s=0)
+
+    run = sim.client().run("job", write_stays(sim, 1800), "hotel.repeat_guest")
+
+    assert run.ledger.delivered == sim.count("handling") == 1800
+    assert 1799 in in_blocks and max(sizes) <= 2 << 20
+
+
+def test_table_in_the_journal_rejects_single_rows_of_a_block(sim, in_blocks):
+    with sim.journal.transaction() as tx:
+        tx.execute("CREATE TABLE stays (id INTEGER PRIMARY KEY CHECK (id <> 2500), guest TEXT, nights INTEGER)")
+    sim.serve(Hotel, name="hotel", service_s=0)
+
+    run = sim.client().run("job", write_stays(sim), "hotel.batched", into=Table("stays"), max_failures=1)
+
+    assert [failure.sequence for failure in run.failures()] == [2500] and 2500 in in_blocks
+    with sim.journal.transaction(read_only=True) as tx:
+        assert tx.execute("SELECT count(*) FROM stays") == [(ROWS - 1,)]
+
+
+def test_stored_rows_keep_their_decimal_sign_after_their_file_is_gone(sim, in_blocks):
+    rates = {2500: "1,250", 2990: "2,5"}
+    rows = (f"{id};a guest from afar;1;{rates.get(id, '7,125')};2026-03-04\n" for id in range(12_000))
+    (path := sim.folder / "in.csv").write_text("id;guest;nights;rate;day\n" + "".join(rows))
+    sim.serve(Hotel, name="hotel", service_s=0)
+
+    run = sim.client().run("job", Files(path), "hotel.record")
+    path.unlink()
+
+    rates_seen = Counter(json.loads(outcome.payload)["rate"] for outcome in run.outcomes())
+    assert rates_seen == {"7.125": 11_998, "1.250": 1, "2.5": 1}
+    with sim.journal.transaction(read_only=True) as tx:
+        assert any(b"7,125" in data for (data,) in tx.execute("SELECT data FROM palm_inputs"))
+
+
+def test_job_is_marked_in_the_journal_but_not_for_users(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=0)
+    client = sim.client()
+
+    client.run("job", source := write_stays(sim), "hotel.plain")
+
+    assert stored_source(sim) != source.describe() == client.named_jobs.info("job").source
+    assert client.run("job", source, "hotel.plain").ledger.sent == ROWS
+
+
+def test_incremental_job_uses_blocks_and_can_be_continued(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=0)
+    write_stays(sim, nights=lambda id: "many" if id == 2500 else 2, name="1.csv")
+    client, into = sim.client(), Files(sim.folder / "out/{id}.jsonl")
+
+    run = client.run("old", Files(sim.folder / "*.csv", incremental=True), "hotel.plain", into=into, max_failures=1)
+    write_stays(sim, 5, name="2.csv")
+    source = Files(sim.folder / "*.csv", incremental=True, continues="old")
+
+    [failure] = run.failures()
+    assert re.search("1.csv, line 2502: .* the next run reads it again", str(failure.error)) and in_blocks
+    assert client.run("new", source, "hotel.plain", into=into).ledger.sent == 5
+    assert "blocks" not in client.named_jobs.info("old").source
+
+
+def test_pruning_keeps_the_failed_rows_of_a_block(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", instances=2, service_s=0)
+    source = write_stays(sim, 12_000, lambda id: {2500: RAISES, 11_999: SLOW}.get(id, 2))
+
+    run = sim.client().run("job", source, "hotel.record", keep=1, max_failures=1)
+
+    [failure] = run.failures()
+    assert json.loads(failure.payload)["id"] == 2500
+    assert 2501 not in [outcome.sequence for outcome in run.outcomes()]
