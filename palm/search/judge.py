@@ -8,7 +8,6 @@ what the function was doing.
 from __future__ import annotations
 
 import sqlite3
-import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from traceback import walk_tb
@@ -20,7 +19,6 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution, Step, Timeline
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.user_files import is_user_file
 
 RECOVERY_NS = 30 * NANOSECONDS
 """The time that the cluster has to recover after a fault. A later timeout is a bug."""
@@ -165,14 +163,11 @@ def _has_given_up(call: Execution, chain: list[BaseException], delay: Fault, now
     process, step = current_process(), delay.step
     if is_timeout(chain) or (process and now_ns - process.state.wait_expired_ns <= _CLEANUP_NS):
         return True
-    # A race usually ends in a library's exception, so one of the user's own needs less evidence.
-    is_deliberate = is_user_file(getattr(sys.modules.get(type(chain[0]).__module__), "__file__", None) or "<none>")
-    if call is step.execution and (
-        delay.at_ns < step.done_ns < delay.until_ns or (is_deliberate and now_ns < delay.until_ns)
-    ):
-        return True  # it has not waited for the delayed operation
+    if call is step.execution and delay.at_ns < step.done_ns < delay.until_ns:
+        return True  # it has abandoned the delayed operation
+    # Two equal attempts may be a coincidence.
     attempts = [(effect.source, effect.description, effect.outcome) for effect in call.effects]
-    return any(attempts.count(attempt) > (1 if is_deliberate else 2) for attempt in attempts[-2:])
+    return any(attempts.count(attempt) > 2 for attempt in attempts[-2:])
 
 
 def _was_handed_refusal(call: Execution, chain: list[BaseException], refusal: Fault) -> bool:

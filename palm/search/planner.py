@@ -215,9 +215,8 @@ def _choose_kills(writes: list[Step], changes: set[Step], is_in_client: Callable
             chosen[places[before]].append(before)
     for kills, at_place in zip(chosen, _by_place(writes), strict=True):
         in_client = [step for step in at_place if step in changes and is_in_client(step)]
-        kills[:] = dict.fromkeys(
-            [*_with_first_of_call(kills[0], at_place), *kills, *in_client[:MAX_CLIENT_KILLS], *in_client[-1:]]
-        )
+        in_call = _with_first_of_call(kills[0], at_place)
+        kills[:] = dict.fromkeys([*in_call, *kills, *in_client[:MAX_CLIENT_KILLS], *in_client[-1:]])
     return chosen
 
 
@@ -249,7 +248,7 @@ def _with_first_of_call(step: Step, at_place: list[Step]) -> list[Step]:
     """A write that seems to change nothing may have set a counter to 0, so a loop's first round always counts."""
     is_in_call = step.execution is not None and not step.is_in_background and may_write(step)
     first = next(other for other in at_place if other.execution is step.execution) if is_in_call else step
-    return list(dict.fromkeys([first, step]))
+    return list(dict.fromkeys([step, first]))
 
 
 def _most_telling(steps: Sequence[Step], changes: set[Step]) -> Step:

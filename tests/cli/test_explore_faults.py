@@ -450,6 +450,65 @@ def test_failed_reduction_excuses_only_the_checks_that_need_its_result(check, ex
     assert code == expected_code and (code or "the fault excused custom" in output)
 
 
+STREAM = """
+class Users(palm.KeyedServer):
+    def key(self, event: int) -> str:
+        return 'all'
+
+    @palm.function({options})
+    def update(self, total: int | None, event: int) -> tuple[int, int]:
+        if event < 0:
+            raise palm.ApplicationError('invalid')
+        {body}
+        return (total or 0) + event, event
+
+def main(client):
+    client.run('events', [1, 2, 3, -1], 'stock.update', max_failures=None)
+    for _, total in client.named_jobs.stream('events').states(returns=int):
+        assert total == 6 or {allows_failures}
+"""
+STREAMS = {
+    "check of the total": ("", "connect().get('price')", "pass", 0),
+    "retry that skips an alert": (
+        "retries=2, retry_on=redis.RedisError",
+        "if connect().sadd('seen', event):\n            connect().rpush('log', event)",
+        "assert len(numbers('log')) == 3",
+        1,
+    ),
+    "charge without an order": (
+        "",
+        "connect().sadd('charged', event)\n        connect().sadd('orders', event)",
+        "assert cache.scard('orders') and cache.smembers('charged') == cache.smembers('orders')",
+        1,
+    ),
+}
+
+
+@pytest.mark.parametrize("is_first_instance_down", [False, True])
+@pytest.mark.parametrize("name", STREAMS)
+def test_failed_event_excuses_only_the_checks_that_need_that_event(name, is_first_instance_down, tmp_path, explore):
+    options, body, check, expected_code = STREAMS[name]
+    more = STREAM.format(options=options, body=body, allows_failures=bool(expected_code))
+    script = "\nscript: [{id: die, at: 0s, do: crash, who: two}]" * is_first_instance_down
+    file = write(tmp_path, "pass", work=PROGRAM + script, more=more, check=check)
+    file.write_text(file.read_text().replace('Stock", host: one, functions: [take]', 'Users", hosts: [two, one]'))
+    code, output = explore(file, "refuse")
+    assert code == expected_code and (code or "the fault excused" in output)
+
+
+@pytest.mark.parametrize("error", ["KeyError", "Missing"])
+def test_race_is_found_whoever_has_defined_its_exception(error, tmp_path, explore):
+    body = (
+        "cache = redis.asyncio.Redis(host='cache')",
+        "saving = asyncio.create_task(cache.set(number, 1))",
+        "await asyncio.sleep(0.2)",
+        f"if await cache.get(number) is None and await cache.get(number) is None: raise {error}",
+    )
+    parts = {"define": "async def", "more": "import redis.asyncio\nclass Missing(Exception): pass"}
+    code, output = explore(write(tmp_path, *body, count=1, checks=EXACTLY_ONCE, **parts), "delay")
+    assert code == 1 and error in output
+
+
 def test_batch_that_its_retries_have_repaired_excuses_nothing(tmp_path, explore):
     body = (
         "new = [n for n in number if self.cache.sadd('seen', n)]",

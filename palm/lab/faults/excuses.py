@@ -15,7 +15,7 @@ from palm.scenario.checks.checkers import never
 from palm.scenario.checks.evaluate import run_check
 from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.expectations import ExactlyOnce, ExpectedResults
-from palm.scenario.run.resending import MessageKey
+from palm.scenario.run.resending import CallKey, MessageKey
 from palm.scenario.run.simulation import Result
 from palm.scenario.run.tracing import Tracing
 from palm.scenario.scenario import Scenario
@@ -43,7 +43,7 @@ class Excuses:
     Attributes:
         failed: The messages that such a failure has ended.
         expired: Those that have passed their deadline.
-        unrepeatable: The functions in which such a failure has ended a call that no caller can send again.
+        unrepeatable: The calls that such a failure has ended for good, and that no caller can send again.
         unexplained: The other messages of the load that have failed since the fault.
     """
 
@@ -122,10 +122,12 @@ class Excuses:
                 again += [run_check(replace(check, job=name), history, {}, jobs) for name in names]
         return [other.verdict for other in again if other.check == result.check]
 
-    def _find_unrepeatable(self) -> set[str]:
-        if not self._result.ledger.failed and not self._failures and not any(self._result.program_errors.values()):
-            return set()  # the function's own `retries` have sufficed
-        return {call.function for call in self._tracing.judge.causes if call in self._tracing.resending.unrepeatable}
+    def _find_unrepeatable(self) -> set[CallKey]:
+        causes, unrepeatable = self._tracing.judge.causes, self._tracing.resending.unrepeatable
+        failed = {call for call in causes if call in unrepeatable}
+        # A try of the function's own `retries` follows the failed one in the same message.
+        last_tries = {call.message: call for call in self._tracing.timeline.executions} if failed else {}
+        return {CallKey.of(call) for call in failed if last_tries[call.message].outcome != "returned"}
 
     def _explained_expiries(self) -> list[Entry]:
         """A message that is sent later may wait behind the fault, but must not expire once the backlog is gone."""

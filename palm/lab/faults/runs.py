@@ -17,7 +17,7 @@ from palm.scenario import document
 from palm.scenario.checks.evaluate import worst_verdict
 from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.expectations import Custom
-from palm.scenario.run.resending import MessageKey
+from palm.scenario.run.resending import CallKey, MessageKey
 from palm.scenario.run.simulation import SETTLE_NS, Result, RunFailed, try_run
 from palm.scenario.run.tracing import Tracing
 from palm.scenario.scenario import Scenario, load, parse
@@ -30,7 +30,7 @@ from palm.sim.timeline.model import Timeline
 _NEVER = 10**9
 _OWN_CHECKS = ("custom", "program")
 _COVERAGE_CHECKS = ("sometimes ", "faults must-bite", "chaos must-bite")
-_tolerant: dict[tuple[UUID, frozenset[MessageKey | str]], tuple[set[Target], tuple[int, ...]]] = {}
+_tolerant: dict[tuple[UUID, frozenset[MessageKey | CallKey]], tuple[set[Target], tuple[int, ...]]] = {}
 """The results of `_checks_that_allow_failure`. They outlive the copy of `Trials` that a worker process gets."""
 
 
@@ -176,7 +176,7 @@ class Trials:
         outcome = replace(outcome, failed=tuple(excuses.failed), unexplained=tuple(excuses.unexplained))
         outcome = outcome.excusing([one for one in outcome.not_holding if excuses.covers(one, scenario, self._usual)])
         # Without a resend, a check that was written for kills would fail on a correct server.
-        messages: Collection[MessageKey | str]
+        messages: Collection[MessageKey | CallKey]
         if excuses.unrepeatable and not excuses.is_stuck:
             messages, doubtful = excuses.unrepeatable, [one for one in outcome.not_holding if one.check != "tasks"]
         elif excuses.expired:
@@ -201,7 +201,9 @@ class Trials:
                 return f"a call of the program {name} timed out, so it started again; give the call a longer timeout"
         return ""
 
-    def _checks_that_allow_failure(self, messages: frozenset[MessageKey | str]) -> tuple[set[Target], tuple[int, ...]]:
+    def _checks_that_allow_failure(
+        self, messages: frozenset[MessageKey | CallKey]
+    ) -> tuple[set[Target], tuple[int, ...]]:
         """Return the user's own checks that pass if these messages fail before their first write or request, and the
         positions of the custom ones in `finally`.
         """
@@ -218,12 +220,13 @@ class Trials:
         return _tolerant[self._id, messages]
 
     def _checks_that_pass(
-        self, messages: frozenset[MessageKey | str], positions: tuple[int, ...], *, is_refused: bool
+        self, messages: frozenset[MessageKey | CallKey], positions: tuple[int, ...], *, is_refused: bool
     ) -> set[Target]:
         scenario = parse(document.write(with_only_checks(self._task.path, positions)), self._task.path)
         tracing = Tracing(refused=messages) if is_refused else Tracing(failing=messages)
         result = try_run(scenario, self._task.seed, tracing=tracing)
-        if is_refused and not any(call.outcome == "raised" for call in tracing.refused_calls[-len(messages) :]):
+        refused = tracing.refused_calls[-len(messages) :]
+        if (is_refused or refused) and not any(call.outcome == "raised" for call in refused):
             return set()
         if isinstance(result, RunFailed):  # one check has raised, which tells nothing about the others
             alone = [(index,) for index in positions if len(positions) > 1]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from palm.core.client.node import ClientNode
 from palm.core.delivery.dedup import Answer
@@ -35,6 +35,19 @@ class MessageKey(NamedTuple):
     """The name of the load's job, or the program's id."""
     job_number: int
     sequence: int
+
+
+class CallKey(NamedTuple):
+    """A call that no caller sends, such as a stream's event. It has the same key in every run until a fault."""
+
+    function: str
+    job_number: int
+    sequence: int
+    payload: str
+
+    @classmethod
+    def of(cls, call: Execution) -> CallKey:
+        return cls(call.function, cast(JobId, call.job).number, call.sequence, call.payload)
 
 
 class Resending:

@@ -16,7 +16,7 @@ from palm.scenario.actions.services import Intercept
 from palm.scenario.fault_names import as_fault
 from palm.scenario.model import Scenario
 from palm.scenario.run.native_io import NativeIO
-from palm.scenario.run.resending import MessageKey, Resending
+from palm.scenario.run.resending import CallKey, MessageKey, Resending
 from palm.search.faults import FAULTS
 from palm.search.judge import RECOVERY_NS, Fault, Judge
 from palm.search.planner import has_last_replica
@@ -42,7 +42,7 @@ class Tracing:
         is_whole: Whether to record to the end. Otherwise recording stops when the judge no longer needs it.
         usual_ns: The duration of the longest function without faults.
         changing_files: The base names of files whose reads are steps even before a process has changed them.
-        failing: Messages that are to fail before their function starts. A function's name stands for all of its own.
+        failing: Messages that are to fail before their function starts.
         refused: Messages whose function is to have its first request refused, each time that it runs.
 
     Attributes:
@@ -59,8 +59,8 @@ class Tracing:
         is_whole: bool = False,
         usual_ns: int = 0,
         changing_files: Collection[str] = (),
-        failing: Collection[MessageKey | str] = (),
-        refused: Collection[MessageKey | str] = (),
+        failing: Collection[MessageKey | CallKey] = (),
+        refused: Collection[MessageKey | CallKey] = (),
     ) -> None:
         self.fault: Fault | None = None
         self.last_replicas: set[Step] = set()
@@ -167,15 +167,18 @@ class Tracing:
         keys = list(filter(None, (self.resending.key_of(member.header.job, member.sequence) for member in members)))
         for key in keys:
             self.resending.calls[key].append(call)
-        if message.header.is_direct or call.is_reduction or self._is_stream(call):
+        is_stream = self._is_stream(call)
+        if message.header.is_direct or call.is_reduction or is_stream:
             self.resending.unrepeatable.add(call)
-        if any(key in self._refused for key in (*keys, call.function)):
+        is_failing = any(key in self._failing for key in (*keys, CallKey.of(call)))
+        # A stream's call has many events, of which a refusal fails only one.
+        if (is_failing and is_stream) or any(key in self._refused for key in (*keys, CallKey.of(call))):
             self._to_refuse.add(call)
             self.refused_calls.append(call)
-        elif any(key in self._failing for key in (*keys, call.function)):
+        elif is_failing:
             self.timeline.end(call, "raised")
             raise ConnectionError("the message has failed before its first write")
 
     def _is_stream(self, call: Execution) -> bool:
-        serving = self._cluster.instances[call.instance.partition("[")[0]][0].serving
-        return serving is not None and serving.settings.traits.kind.stateful
+        instances = self._cluster.instances[call.instance.partition("[")[0]]
+        return any(instance.serving and instance.serving.settings.traits.kind.stateful for instance in instances)

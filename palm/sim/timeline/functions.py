@@ -251,6 +251,7 @@ def record_error(timeline: Timeline, execution: Execution, error: BaseException)
     execution.line = _raised_at(error) or execution.line
     execution.error_types = error_types_of(error)
     execution.error_classes = error_classes_of(error)
+    execution.has_wrapped_error = len(causes(error)) > 1
     execution.is_cancelled = isinstance(error, asyncio.CancelledError)
     timeline.on_error(execution, error)
     return text

@@ -129,9 +129,13 @@ class Callers:
     def _reports_outage(self, call: Call, status: int) -> bool:
         """Whether an application error says "try again" because a request has failed, which no model can predict."""
         cause = self._injector.judge.causes.get(call.runs[-1]) if call.runs else None
-        if cause is None or cause.kind not in ("refuse", "lose-reply"):
+        if cause is None or not (status in _TRY_AGAIN or self._definition.allows_error(call)):
             return False
-        return status in _TRY_AGAIN or self._definition.allows_error(call)
+        run, hit = call.runs[-1], cause.step
+        # A request that was made again has had its answer, so the error is about that answer.
+        is_repeated = any(step.description == hit.description and step.index > hit.index for step in run.steps)
+        has_failed = hit.execution is run and cause.kind in ("refuse", "lose-reply") and not is_repeated
+        return has_failed or run.has_wrapped_error
 
     def _affinity_for(self, index: int) -> str | None:
         """Return a key that prefers the instance with this index, if that is up.

@@ -366,7 +366,8 @@ def redis_machine(server_class, model_class, **attributes):
 @pytest.mark.parametrize(
     ("status", "is_listed", "is_accepted"), [(424, False, True), (409, False, False), (409, True, True)]
 )
-def test_application_error_after_a_refusal_is_no_answer_if_it_reports_an_outage(status, is_listed, is_accepted):
+@pytest.mark.parametrize("fault", ["refuse", "delay"])
+def test_application_error_is_no_answer_if_it_reports_an_outage(fault, status, is_listed, is_accepted):
     class Outage(palm.ApplicationError):
         pass
 
@@ -376,7 +377,7 @@ def test_application_error_after_a_refusal_is_no_answer_if_it_reports_an_outage(
         @palm.rpc
         def take(self) -> int:
             try:
-                return redis.Redis("cache", retry=None).exists("price")
+                return redis.Redis("cache", retry=None, socket_timeout=1).exists("price")
             except redis.RedisError as error:
                 raise Outage("try again") from error
 
@@ -384,8 +385,30 @@ def test_application_error_after_a_refusal_is_no_answer_if_it_reports_an_outage(
         def take(self):
             return 0
 
-    machine = redis_machine(Prices, Free, faults=["refuse"], may_raise={Outage} if is_listed else ())
+    machine = redis_machine(Prices, Free, faults=[fault], may_raise={Outage} if is_listed else ())
     assert (sweep_after(machine, [("take", {})], {"take": {}}).run() is None) == is_accepted
+
+
+def test_limit_that_a_repeated_request_has_used_up_is_not_an_outage():
+    class Limited(palm.ApplicationError):
+        status = 429
+
+    class Quota(palm.RegisteredServer):
+        @palm.rpc
+        def take(self) -> None:
+            if redis.Redis("cache").incr("used") > 1:  # the client repeats this after a lost reply
+                raise Limited
+
+    class Once:
+        is_used = False
+
+        def take(self):
+            if self.is_used:
+                raise Limited
+            self.is_used = True
+
+    failure = sweep_after(redis_machine(Quota, Once, faults=["lose-reply"]), [("take", {})], {"take": {}}).run()
+    assert "Limited" in str(failure.error)
 
 
 def test_first_round_of_a_loop_is_delayed_although_its_reply_is_zero():
