@@ -88,7 +88,9 @@ def notes_once(sim: Simulation, function: str = "note") -> None:
 @pytest.mark.parametrize("function", ["note", "in_child"])
 def test_a_failure_names_the_payload_the_line_and_the_steps(function: str) -> None:
     text = failure_of(lambda sim: notes_once(sim, function))
-    assert re.search(r"`work\[0\]` was killed while it handled `a`: after test_explore.py:\d+ \(`self.store.app", text)
+    assert re.search(
+        r"`work\[0\]` was killed while it handled `a`: after \S*test_explore.py:\d+ \(`self.store.app", text
+    )
     assert "`a` ran twice" in text and text.count("store.append notes a") == 2
 
 
@@ -271,7 +273,7 @@ class ManyLines(RegisteredServer):
 
 
 def test_a_pass_names_the_source_lines_that_got_no_fault() -> None:
-    with pytest.warns(WeakTestWarning, match=r"2 of 5 source lines got no fault \(test_explore.py:\d+, test_explore"):
+    with pytest.warns(WeakTestWarning, match=r"2 of 5 source lines got no fault \(\S*test_explore.py:\d+, "):
         explore(budget_s=1e-6)(lambda sim: sim.serve(ManyLines, name="w") and sim.client().call("w.write", "a"))()
 
 
