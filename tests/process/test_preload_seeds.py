@@ -34,6 +34,7 @@ MAKERS = (
     "Generator(Philox({}).jumped())",
     "changed(default_rng(), lambda one: setattr(one.bit_generator, 'state', PCG64({}).state))",
     "Normal(RandomState({}))",
+    "changed(RandomState({}), lambda one: one.random(3_000_000))",
     *(f"drawn(Generator({name}({{}})))" for name in ALGORITHMS),
 )
 SEEDS = ("None", "0", "42")

@@ -82,7 +82,10 @@ def _file_locks(heap: Heap) -> Iterator[str]:
     for lock in (lock for name in _FILE_LOCKS for lock in heap.instances_of("filelock", name)):
         # The versions that remember their process refuse to work in another. Earlier ones work unless they are held.
         if hasattr(lock, "_creator_pid") or getattr(lock, "is_locked", False):
-            yield f"filelock's {type(lock).__name__} on {lock.lock_file}, which does not work after a fork"
+            yield (
+                f"filelock's {type(lock).__name__} on {lock.lock_file}, which does not work after a fork "
+                "(if only the import needs it, delete it with `del`)"
+            )
 
 
 def _is_open(connection: Any) -> bool:

@@ -18,8 +18,10 @@ from palm.process.preload.heap import Heap
 ENTROPY_SIZES_BYTES = (16, 32)
 """For the two values of `pool_size` that NumPy suggests."""
 
-MAX_REPLAYED = 1 << 22
-"""How many numbers are generated again to trace a generator that has no constant. This takes about 20 ms."""
+MAX_REPLAYED = 1 << 28
+"""How many numbers are generated again to trace a generator that has no constant: about a second's worth, which covers
+a random matrix of 800 MB. The search ends as soon as it reaches the generator's state.
+"""
 _BLOCK = 1 << 14
 
 
@@ -64,9 +66,8 @@ class NumpySeeds:
         if (constant := _constant_of(generator)) is not None:
             # `jumped` copies the state of another generator, which may be gone.
             return constant == _constant_of(original) or constant in self._constants(type(generator))
-        is_derived = _leads_to(original, generator)
-        self.is_complete &= is_derived
-        return is_derived
+        self.is_complete = self.is_complete and _leads_to(original, generator)
+        return self.is_complete
 
 
 def _constant_of(generator: Any) -> int | bytes | None:
