@@ -212,6 +212,10 @@ BREAKS = {
         "Raise `palm.ApplicationError` for texts that callers need",
         programs=(Program(safer_servers.TEXT_FOR_CALL_TOKEN, before="500 sold out", now="only operators may see"),),
     ),
+    "saved stores": Break(
+        "A store without `--db` no longer starts empty after a graceful restart",
+        programs=(Program(safer_servers.RESTARTED_STORE, before="[]", now="['a']"),),
+    ),
     "file modes": Break(
         "give them a common group and `umask 002`",
         programs=(Program(safer_servers.JOURNAL_MODE, before="0o644", now="0o640"),),

@@ -49,6 +49,22 @@ PRELOADED_DATABASE = _PROCESSES.format(
     on_import='import duckdb; db = duckdb.connect("shop.duckdb")',
     steps='print(start("(serves at|cannot fork)", "run", "shop.py", "--workers", "1", "--preload", *etcd))',
 )
+RESTARTED_STORE = """
+import palm
+from palm.testing import simulate
+
+class Notes(palm.RegisteredServer):
+    def echo(self, message: bytes) -> bytes:
+        return message
+
+with simulate(Notes, seed=1) as sim:
+    store = sim.client().store("notes")
+    store.put("a", b"x")
+    sim.drain("notes[0]")
+    sim.run(5)
+    sim.restart("notes[0]")
+    print(store.list())
+"""
 JOURNAL_MODE = """
 import os, palm
 
