@@ -84,7 +84,7 @@ def generated(rows, work, invocation, cells, outcomes):
             outcome = None
             if type(record) is Result:
                 try:
-                    {extractions}
+                    {load}{extractions}
                     if {order_check}{checks}:
                         kept = ({values},)
                         outcome = FLAT
@@ -114,20 +114,28 @@ def generated(invocation, index, value):
     for record in value:
         try:
             if type(record) is Result and len(cells) < max_cells and not is_cancelled():
-                {extractions}
+                {load}{extractions}
                 if {order_check}{checks}:
                     cells += ({values},)
-                    del record  # it may refer to a buffer that the generator is about to close
+                    record = state = None  # they may refer to a buffer that the generator is about to close
                     continue
         except {missing}:
             pass
         # A row's results are either all kept or all encoded, so that they stay in order.
         results = encode_rest(cells, record, value)
-        del record
+        record = state = None
         return (), result_outcome(invocation, index, results)
     return cells, FLAT * (len(cells) // width)
 """
 """The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
+
+_DATACLASS_READING = {"load": "", "read": "record.{}", "missing": "AttributeError", "order_check": ""}
+_MODEL_READING = {
+    "load": "state = record.__dict__\n",  # once, because a model's `__getattr__` slows every attribute
+    "read": "state[{!r}]",
+    "missing": "KeyError",
+    "order_check": "[*state] == field_names and ",
+}
 
 
 class SliceLimit(Protocol):
@@ -246,9 +254,8 @@ class FlatLoop:
             "now": instance.host.now,
             "width": len(flat.result_fields),
         }
-        read, missing = ("record.__dict__[{!r}]", "KeyError") if flat.result_model else ("record.{}", "AttributeError")
-        in_order = "[*record.__dict__] == field_names and " if flat.result_model else ""
-        generate = partial(compile_checks, max_bytes=max_bytes, read=read, missing=missing, order_check=in_order)
+        reading = _MODEL_READING if flat.result_model else _DATACLASS_READING
+        generate = partial(compile_checks, max_bytes=max_bytes, **reading)
         scope["finish"] = generate(_FINISH_SOURCE, flat.result_fields, scope)
         begin = "" if begins is None else "notify_begin(invocation, index)"
         return generate(_LOOP_SOURCE, flat.result_fields, scope, inputs=inputs, begin=begin, call=call)  # type: ignore[no-any-return]  # generated
