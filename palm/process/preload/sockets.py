@@ -6,6 +6,7 @@ import ctypes
 import os
 import socket
 import stat
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -46,7 +47,7 @@ def _is_udp_client(found: socket.socket) -> bool:
     """Whether Linux has chosen the socket's address and port, if it has any. It forgets these on a disconnect."""
     if found.type != socket.SOCK_DGRAM or found.family not in (socket.AF_INET, socket.AF_INET6):
         return False
-    if found.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, _MAX_OPTION_BYTES):
+    if sys.platform == "linux" and found.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, _MAX_OPTION_BYTES):
         return False
     peer = _peer_of(found)
     ctypes.CDLL(None).connect(found.fileno(), _UNSPECIFIED_ADDRESS, len(_UNSPECIFIED_ADDRESS))
