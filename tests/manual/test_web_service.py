@@ -104,7 +104,7 @@ def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
 @pytest.mark.parametrize(
     ("command", "summary"),
     [
-        ("check", "0 errors, 0 questions, 2 accepted. Checked 6 of 6 functions."),
+        ("check", "0 errors, 0 questions. Checked 6 of 6 functions."),
     ],
 )
 def test_command_for_ci_passes(command, summary, running, tmp_path):
