@@ -430,7 +430,7 @@ class FileConnector(Connector):
         """Whether this is an open sink that has `_palm_write_tables`."""
         return False
 
-    def _palm_table_schema(self, sample: Output) -> bytes | None:
+    def _palm_table_schema(self, sample: Callable[[], Output]) -> bytes | None:
         """Return the serialized Arrow schema that such a sink has, or that it will probably get, given some results."""
         return None
 

@@ -113,9 +113,12 @@ class Snapshot(NamedTuple):
 
 def select_inputs(inputs: Inputs, sequences: Sequence[int]) -> Inputs:
     """Return some of the messages, whose sequence numbers must be in ascending order."""
-    indexes = [bisect_left(inputs.sequences, sequence) for sequence in sequences]
+    indexes: Sequence[int]
     if sequences and sequences[-1] - sequences[0] == len(sequences) - 1:  # they can then share their metadata
         sequences = range(sequences[0], sequences[-1] + 1)
+        indexes = range(first := bisect_left(inputs.sequences, sequences[0]), first + len(sequences))
+    else:
+        indexes = [bisect_left(inputs.sequences, sequence) for sequence in sequences]
     ids = inputs.ids
     return Inputs(
         sequences,

@@ -325,7 +325,7 @@ class Files(FileConnector):
     def _palm_takes_tables(self) -> bool:
         return type(self).write is Files.write and self._sink is not None and self._sink.takes_tables
 
-    def _palm_table_schema(self, sample: Output) -> bytes | None:
+    def _palm_table_schema(self, sample: Callable[[], Output]) -> bytes | None:
         return None if self._sink is None else self._sink.table_schema(sample)
 
     def _palm_write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:

@@ -191,8 +191,11 @@ class Dispatcher:
         for index, sink in enumerate(self._sinks if self._rows_in_blocks >= MIN_ROWS_FOR_TABLES else ()):
             if self._keeps_blocks and isinstance(sink, FileConnector) and sink._palm_takes_tables:
                 traits.table_sink = index
-                return sink._palm_table_schema(Output("", [], self._sample[:], self._form, traits.types.result()))
+                return sink._palm_table_schema(self._sample_output)
         return None
+
+    def _sample_output(self) -> Output:
+        return Output("", [], self._sample[:], self._form, self._context.traits.types.result())
 
     def on_answer(self, answer: BlockAnswer) -> None:
         """Implements `BlockSupply`."""

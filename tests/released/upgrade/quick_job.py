@@ -1,4 +1,4 @@
-"""A file job whose function is quick. Its arguments are a folder, and one of `run`, `outcomes` or `retry`."""
+"""A file job whose function is quick. It takes a folder, one of `run`, `outcomes` or `retry`, and `--etcd`."""
 
 import os
 import sys
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import palm
 
 ROWS, REFUSED = 20_000, 15_000
+NO_LIMIT = {"max_failures": None} if hasattr(palm, "TooManyFailures") else {}
 
 
 @dataclass
@@ -42,11 +43,11 @@ class StoppingSink:
             raise OSError("stopped")
 
 
-def main(folder, action):
-    with palm.Client(journal=f"{folder}/journal.db") as client:
+def main(folder, action, _, etcd):
+    with palm.Client(etcd, journal=f"{folder}/journal.db") as client:
         if action == "run":
             into = [palm.Files(f"{folder}/out/{{id}}.jsonl"), StoppingSink(folder)]
-            client.run("job", palm.Files(f"{folder}/in.csv"), "shop.bill", into=into, max_failures=1)
+            client.run("job", palm.Files(f"{folder}/in.csv"), "shop.bill", into=into, **NO_LIMIT)
         elif action == "retry":
             client.named_jobs.retry("job")
         else:

@@ -25,6 +25,9 @@ from palm.payloads.column_types import Field, FunctionColumns
 MAX_CHARS, MAX_ROWS = 1 << 18, 8192
 """About the most that is read at once. Its columns then suit a CPU's cache."""
 
+MAX_IDLE_PARSERS = 8
+"""Enough for the files of several jobs. Creating a parser takes as long as parsing hundreds of rows."""
+
 
 class Layout(Struct, frozen=True, kw_only=True):
     """Everything that decides how a file's lines are read. Journals store it, so a new field needs a default.
@@ -87,26 +90,44 @@ class RawReader:
         return msgspec.msgpack.encode(layout)
 
 
+class _Parser:
+    """Parses the raw rows that have one layout. Only one thread at a time may use it."""
+
+    def __init__(self, encoded_layout: bytes) -> None:
+        layout = msgspec.msgpack.decode(encoded_layout, type=Layout)
+        self._options = decode_options(layout.options)
+        self._max_bytes = layout.max_payload_bytes
+        self._types = JobTypes((Stage("", ""),), lambda _: FunctionColumns(layout.fields))
+        self._types.source = layout.source_types
+        layout.conclusions.add_to(decisions := FileDecisions())
+        self._rows = CsvRows(
+            TextFile(layout.file.decode(errors="surrogatepass"), io.BytesIO(), b"", None, any_newline=True),
+            self._options,
+            layout.fields,
+            is_tsv=False,
+            reopen=_refuse_survey,
+            decisions=decisions,
+            conventions=Conventions(separators=set(layout.separators), has_all_separators=True),
+        )
+
+    def parse(self, rows: RawRows) -> Sequence[bytes | Unreadable]:
+        _, records = self._rows.parse_unparsed(rows.text.decode(), rows.line, self._max_bytes // MAX_JSON_RATIO)
+        assert len(records) == len(rows), "each line is a record"
+        return checked_records(records, self._max_bytes, self._types, self._options.types)
+
+
+_idle_parsers: dict[bytes, _Parser] = {}
+"""The recent parsers by their layout. A thread takes one out while it uses it."""
+
+
 def parse_raw_rows(rows: RawRows) -> Sequence[bytes | Unreadable]:
     """Return a record for each line, as `ColumnRows` if all of them are plain."""
-    layout = msgspec.msgpack.decode(rows.layout, type=Layout)
-    options = decode_options(layout.options)
-    layout.conclusions.add_to(decisions := FileDecisions())
-    parser = CsvRows(
-        TextFile(layout.file.decode(errors="surrogatepass"), io.BytesIO(), b"", None, any_newline=True),
-        options,
-        layout.fields,
-        is_tsv=False,
-        reopen=_refuse_survey,
-        decisions=decisions,
-        conventions=Conventions(separators=set(layout.separators), has_all_separators=True),
-    )
-    parser.may_survey = False
-    _, records = parser.parse_unparsed(rows.text.decode(), rows.line, layout.max_payload_bytes // MAX_JSON_RATIO)
-    assert len(records) == len(rows), "each line is a record"
-    types = JobTypes((Stage("", ""),), lambda _: FunctionColumns(layout.fields))
-    types.source = layout.source_types
-    return checked_records(records, layout.max_payload_bytes, types, options.types)
+    parser = _idle_parsers.pop(rows.layout, None) or _Parser(rows.layout)
+    records = parser.parse(rows)
+    if len(_idle_parsers) >= MAX_IDLE_PARSERS:
+        _idle_parsers.clear()
+    _idle_parsers[rows.layout] = parser
+    return records
 
 
 def _refuse_survey() -> NoReturn:

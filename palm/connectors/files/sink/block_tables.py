@@ -45,5 +45,6 @@ def with_streams(
         tables += [rows.slice(start, index - start), pyarrow.ipc.open_stream(stream).read_all()]
         start = index
     tables = [table for table in (*tables, rows.slice(start)) if len(table)]
-    has_one_schema = all(table.schema.equals(written_schema(schema), check_metadata=True) for table in tables)
+    written = written_schema(schema)
+    has_one_schema = all(table.schema.equals(written, check_metadata=True) for table in tables)
     return Fitted(schema, tables, []) if has_one_schema else None

@@ -196,7 +196,7 @@ class FileSink:
     def takes_tables(self) -> bool:
         return self.is_parquet_folder and not self._write_options.partition_by
 
-    def table_schema(self, sample: Output) -> bytes | None:
+    def table_schema(self, sample: Callable[[], Output]) -> bytes | None:
         """Implements `FileConnector._palm_table_schema`."""
         return None if self._folder is None else self._folder.likely_schema(sample)
 

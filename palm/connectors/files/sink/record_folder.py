@@ -130,14 +130,14 @@ class RecordFolder:
     def write_parquet(self, output: Output) -> None:
         self._write_groups(output.id, self._fit(output))
 
-    def likely_schema(self, sample: Output) -> bytes | None:
+    def likely_schema(self, sample: Callable[[], Output]) -> bytes | None:
         """Return the schema of this run's last file, or else the one that these results would get."""
         from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
 
-        if self._latest_schema is None and self._guessed_schema is None and sample.payloads:
+        if self._latest_schema is None and self._guessed_schema is None and (output := sample()).payloads:
             self._guessed_schema = b""
             with suppress(ResultRejected):
-                fitted = fit_results(sample, None, self._job.types or JobTypes(), earlier_floats=self.earlier_floats)
+                fitted = fit_results(output, None, self._job.types or JobTypes(), earlier_floats=self.earlier_floats)
                 self._guessed_schema = fitted.schema.serialize().to_pybytes() if fitted else b""
         return self._latest_schema or self._guessed_schema or None
 

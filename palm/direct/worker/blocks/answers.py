@@ -52,6 +52,7 @@ class AnswerEncoder:
         self._fields = flat.result_fields if flat else {}
         self._model = flat.result_model if flat else None
         self._types = types
+        self._result_types = types.result()
 
     def fill(self, answer: BlockAnswer, ended: deque[EndedRows], schema: bytes | None) -> None:
         """Move outcomes from `ended` to the answer, until it is full. With a `schema`, also add their tables."""
@@ -132,7 +133,7 @@ class AnswerEncoder:
             import_pyarrow()
             from palm.connectors.files.sink.block_tables import encode_stream
 
-            return encode_stream(self._fields, cells, schema, self._types.result())
+            return encode_stream(self._fields, cells, schema, self._result_types)
         return None
 
 
