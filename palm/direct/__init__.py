@@ -18,4 +18,6 @@ A map-reduce writes tables in step 4, and merges them in a second round of split
 
 A shipped job takes the same steps with the function `_shipped`, but its workers open no files. `worker.shipped_files`
 passes their reads and writes through `worker.file_channel` to `client.file_server`, and `client.grant` checks them.
+
+The blocks of ordinary jobs arrive through that function too, and `worker.blocks` runs them.
 """

@@ -302,4 +302,6 @@ def ledger_column_for(error: PalmError) -> str:
 
 def escape_for_storage(text: str) -> str:
     """Escape the characters that a database cannot store."""
+    if text.isascii() and "\0" not in text:  # every failed row has about eight texts
+        return text
     return encodable(text).replace("\0", "\\0")

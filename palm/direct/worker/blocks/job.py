@@ -23,6 +23,11 @@ TURN_NS = 8_000_000
 MAX_ROW_NS = 20_000
 """The time that a row of a block may take. No request to a service is this quick, so a crash repeats few of those."""
 
+SCHEDULER_ROW_NS = 20_000
+"""The further time for a function that is not flat, whose run time includes its codec and PALM's part of middleware.
+These take no simulated time.
+"""
+
 MAX_SLOW_TURNS = 16
 """How many turns in a row must be slow before the job is. A busy machine often delays a few."""
 
@@ -65,6 +70,8 @@ class BlockJob:
             instance.host, name, options_of(instance.functions[name]), instance.invoker.stats_of[name]
         )
         self.encoder = AnswerEncoder(self.flat, self.types, has_sinks=first_block.has_sinks)
+        has_overhead = self.flat is None and instance.invoker.context.begins is None
+        self._max_row_ns = MAX_ROW_NS + SCHEDULER_ROW_NS * has_overhead
         self._slow_turns = 0
 
     def is_cancelled(self) -> bool:
@@ -75,7 +82,7 @@ class BlockJob:
         if self._capacity.is_plain:  # only the last row can have overrun the turn, and a busy machine may be to blame
             took_ns = min(took_ns, TURN_NS)
         took_ns //= self._capacity.batch or 1  # each row of a batch has been counted with the time of the whole call
-        if took_ns < rows * MAX_ROW_NS:
+        if took_ns < rows * self._max_row_ns:
             self._slow_turns = 0
             return False
         self._slow_turns += 1
