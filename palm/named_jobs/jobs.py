@@ -21,10 +21,11 @@ from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.azure_containers import without_container
 from palm.named_jobs.incremental_runs import LastRun, load_last_run
 from palm.named_jobs.job_records import JobRecords, join_sql, value_sql
-from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
+from palm.named_jobs.records import Chunk, id_prefix, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.status import JobStatus, load_statuses
+from palm.named_jobs.stored_inputs import load_chunk
 from palm.named_jobs.stored_records import NO_TOTAL_PUBLISHED, DirectRecord, RecordKind
 from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS

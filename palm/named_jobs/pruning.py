@@ -10,8 +10,9 @@ from itertools import groupby, takewhile
 from typing import Iterable
 
 from palm.named_jobs.jobs import JobInfo
-from palm.named_jobs.records import NumberedIds, load_chunk, load_results, pack, pack_payloads, unpack
+from palm.named_jobs.records import NumberedIds, load_results, pack, pack_payloads, unpack
 from palm.named_jobs.source_records import select_records
+from palm.named_jobs.stored_inputs import load_chunk
 from palm.ports.journal import Row, Transaction
 
 NEVER = 1e18

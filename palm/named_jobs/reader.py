@@ -25,10 +25,11 @@ from palm.named_jobs.merge import Merge
 from palm.named_jobs.partition_states import reported_ends, states_after
 from palm.named_jobs.progress import CaughtUp, Inputs
 from palm.named_jobs.queues import InputQueue, UnsavedInputs
-from palm.named_jobs.records import BYTES, Chunk, load_chunk, load_results, load_unfinished, unpack
+from palm.named_jobs.records import BYTES, Chunk, load_results, load_unfinished, unpack
 from palm.named_jobs.run_state import OpenMessages, Retry, RouteTraits, SourceStatus
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.stalls import STALL_S, ReadTimer
+from palm.named_jobs.stored_inputs import load_chunk
 from palm.named_jobs.unreadable import Unreadable
 from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD

@@ -27,7 +27,6 @@ from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Transaction
-from palm.wire.source_record import Record
 
 pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
@@ -137,29 +136,6 @@ def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequ
     return [ids[sequence - start] for sequence in sequences]
 
 
-def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
-    """Read the stored chunk of inputs that contains the message with the given sequence number."""
-    [(start, packed_ids, data)] = tx.execute(
-        "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
-        [job, sequence],
-    )
-    type_codes, payloads, *raw = unpack(data)
-    reasons: dict[int, str] = {}
-    if raw:
-        payloads, reasons = msgspec.convert(raw[0], RawRows).parse()
-    ids: Sequence[str]
-    if packed_ids is None:  # numbered ids are not stored
-        ids = NumberedIds(prefix, range(start, start + len(payloads)))
-    else:
-        ids = unpack(packed_ids)
-    records: Records = {}
-    if rows := tx.execute("SELECT data FROM palm_input_records WHERE job = ? AND start = ?", [job, start]):
-        [(packed_records,)] = rows
-        records = msgspec.msgpack.decode(packed_records, type=dict[int, Record])
-    unreadable = {start + index: reason for index, reason in reasons.items()}
-    return Chunk(start, ids, payloads, type_codes, records, unreadable)
-
-
 def pack_payloads(type_codes: str, payloads: Sequence[bytes] | RawRows) -> bytes:
     """Encode a chunk's payloads. Raw rows are a third item, so that release 0.16.0 fails instead of misreading them."""
     return pack(("", (), payloads) if isinstance(payloads, RawRows) else (type_codes, list(payloads)))
@@ -186,25 +162,6 @@ def load_unfinished(tx: Transaction, job: int, sequences: range) -> list[int]:
     finished = {sequence for (sequence,) in failures}
     finished.update(load_results(tx, job, sequences.start))
     return [sequence for sequence in sequences if sequence not in finished]
-
-
-def load_identified_results(
-    tx: Transaction, job: int, prefix: str, sequences: set[int]
-) -> dict[int, list[tuple[str, bytes]]]:
-    """Read the results of some messages with their ids, as a sink gets them. Pruned messages are left out."""
-    identified: dict[int, list[tuple[str, bytes]]] = {}
-    for wanted in sorted(sequences):
-        if wanted in identified:  # it is in the same chunk as an earlier message
-            continue
-        if not tx.execute("SELECT 1 FROM palm_inputs WHERE job = ? AND start <= ? AND stop > ?", [job, wanted, wanted]):
-            continue
-        chunk = load_chunk(tx, job, prefix, wanted)
-        for sequence, ending in load_results(tx, job, chunk.start).items():
-            if sequence in sequences:
-                results = results_of(ending)
-                ids = result_ids(chunk.ids[sequence - chunk.start], len(results))
-                identified[sequence] = list(zip(ids, results, strict=True))
-    return identified
 
 
 def id_prefix(name: str, token: str) -> str:

@@ -18,6 +18,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.route import Stage
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.stored_inputs import parse_rows
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field, FunctionColumns
 from tests.named_jobs.test_model_of_blocks import encode_csv, generate_rows, shrink_limits
@@ -49,7 +50,7 @@ def read_all(path, options, fields, *, is_raw):
                 break
     path.rename(moved := path.with_suffix(".moved"))
     for rows in stored:
-        payloads, reasons = rows.parse()
+        payloads, reasons = parse_rows(rows)
         records.update((rows.line + index, reasons.get(index, payload)) for index, payload in enumerate(payloads))
         reach("an unreadable raw row" if reasons else "raw rows")
     moved.rename(path)

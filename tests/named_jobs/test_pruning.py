@@ -8,7 +8,8 @@ import pytest
 
 from palm.journal.urls import open_journal
 from palm.named_jobs import pruning
-from palm.named_jobs.records import load_chunk, pack, unpack
+from palm.named_jobs.records import pack, unpack
+from palm.named_jobs.stored_inputs import load_chunk
 
 JOB, CHUNKS = SimpleNamespace(id=1, prefix="job:"), 10
 PAYLOADS = [b"first", b"\0'%s?\xff", b"good", b"last"]

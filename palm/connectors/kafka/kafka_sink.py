@@ -15,8 +15,9 @@ from palm.connectors.row_order import RowOrder
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.named_jobs.job_records import JobRecords, RecordKey
-from palm.named_jobs.records import id_prefix, load_identified_results, pack
+from palm.named_jobs.records import id_prefix, pack
 from palm.named_jobs.row_values import as_text, decode_result, recode_row
+from palm.named_jobs.stored_inputs import load_identified_results
 from palm.named_jobs.stored_records import RecordKind
 from palm.payloads import marks
 from palm.payloads.column_types import ColumnType, kind_of, map_scalars

@@ -27,6 +27,7 @@ from palm.named_jobs.progress import Ending, Inputs, Progress
 from palm.named_jobs.records import NumberedIds, results_of, select_inputs
 from palm.named_jobs.sender import SendOptions
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.stored_inputs import parse_rows
 from palm.named_jobs.waiting_results import WaitingResults
 
 HELD_BACK_AFTER_ROWS = 512
@@ -277,6 +278,6 @@ class Dispatcher:
 def _parsed(inputs: Inputs) -> Inputs:
     if not isinstance(inputs.payloads, RawRows):
         return inputs
-    payloads, reasons = inputs.payloads.parse()
+    payloads, reasons = parse_rows(inputs.payloads)
     unreadable = {inputs.sequences[index]: reason for index, reason in reasons.items()}
     return inputs._replace(payloads=list(payloads), unreadable=unreadable)

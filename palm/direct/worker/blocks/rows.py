@@ -10,6 +10,7 @@ from typing import Any, Iterator, Mapping, Sequence
 from palm.core.message import Batch, Header
 from palm.named_jobs.blocks.messages import NewBlock
 from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.stored_inputs import parse_rows
 from palm.wire.metadata import encode_metadata
 from palm.wire.source_record import NO_RECORD, encode_record
 
@@ -24,7 +25,7 @@ class BlockRows(Mapping[int, bytes]):
     """
 
     def __init__(self, first: int, block: NewBlock) -> None:
-        payloads, reasons = block.rows.parse() if isinstance(block.rows, RawRows) else (block.rows, {})
+        payloads, reasons = parse_rows(block.rows) if isinstance(block.rows, RawRows) else (block.rows, {})
         self.sequences: Sequence[int] = block.sequences or range(first, first + len(payloads))
         self.payloads = payloads
         self.unreadable = {self.sequences[index]: reason for index, reason in reasons.items()}
