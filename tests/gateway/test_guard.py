@@ -72,7 +72,7 @@ async def test_gateway_without_a_token_refuses_forwarded_requests(served: Served
         for (session, headers), (method, path) in product([*senders, (http, {"Host": "palm.example"})], routes):
             async with session.request(method, opened.url + path, headers=headers) as response:
                 assert response.status == 403 and "--token-file" in await response.text(), (headers, path)
-        for session, headers in senders:
+        for session, headers in [*senders, (http, {"Host": "palm.example"})]:
             async with session.get(f"{opened.url}/healthz", headers=headers) as response:
                 assert response.status == 200
         for name in PROXY_HEADERS:

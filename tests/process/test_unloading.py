@@ -48,6 +48,15 @@ def test_reload_stops_the_old_worker_first(app: App, monkeypatch: pytest.MonkeyP
     assert app.reports(1) == [2]
 
 
+def test_restart_stops_the_only_worker_first(app: App) -> None:
+    app.write(1, DATABASE)
+    app.running = app.cluster.start("run", str(app.file), "--workers", "1")
+    assert app.reports(1) == [1]
+    app.write(2, DATABASE)
+    assert app.restart() == ""
+    assert app.reports(1) == [2]
+
+
 def test_supervisor_below_another_stays_connected_to_it(app: App) -> None:
     app.write(top="import fcntl; fcntl.flock(kept := open(FOLDER / 'lock', 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)")
     (other := app.folder / "other.py").write_text(
