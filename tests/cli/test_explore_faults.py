@@ -429,6 +429,33 @@ def test_row_of_a_direct_job_that_cannot_be_sent_again_is_excused(tmp_path, expl
     assert code == 0 and "the fault excused" in output
 
 
+FILE_JOB = """
+def main(client):
+    with open(source := os.environ['DATA'] + '.jsonl', 'w') as file:
+        file.write(''.join('{"n": %d}\\n' % n for n in range(2000)))
+    client.run('job', palm.Files(source), 'shop.order', max_failures=None)
+"""
+
+
+@pytest.mark.parametrize(
+    ("check", "expected_code"),
+    [("assert cache.scard('orders') == 1", 0), ("assert cache.scard('orders') == cache.scard('charged')", 1)],
+)
+def test_row_of_a_block_is_sent_again_and_judged_before_that(check, expected_code, tmp_path, explore):
+    body = (
+        "if number['n'] != 1900: return number",
+        "self.cache.sadd('charged', 1)",
+        "self.cache.sadd('orders', 1)",
+        "return number",
+    )
+    file = write(tmp_path, *body, work=PROGRAM, hint="dict", returns="dict", more=FILE_JOB, check=check)
+    file.write_text(file.read_text().replace("functions: [order]", "functions: [order], service: 5us"))
+    tracing = plan_search(load(file), 1).tracing
+    assert any(call.steps for call in tracing.resending.unrepeatable), "the row runs in a block"
+    code, output = explore(file, "refuse")
+    assert code == expected_code and "excused" not in output and (code or "was sent again" in output)
+
+
 def test_run_with_a_fault_records_only_the_rows_of_a_direct_job_that_do_io_or_raise(tmp_path):
     body = ("if number['n'] == 3: self.cache.set('k', 1)", "assert number['n'] != 5", "return number")
     job = DIRECT_JOB.replace("""'{"n": 1}'""", """''.join('{"n": %d}\\n' % n for n in range(50))""")

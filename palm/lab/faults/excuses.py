@@ -7,6 +7,7 @@ A failed task excuses nothing else, since nobody was told.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -164,7 +165,7 @@ class Excuses:
         return any(call.function not in working for call in gave_up)
 
 
-def as_messages(errors: dict[MessageKey, str]) -> list[FailedMessage]:
+def as_messages(errors: Mapping[MessageKey, str] | Mapping[MessageKey | CallKey, str]) -> list[FailedMessage]:
     return [FailedMessage(key.caller, key.sequence, error) for key, error in errors.items()]
 
 

@@ -144,7 +144,7 @@ class Trials:
                 return before
         return outcome
 
-    def _run(self, fault: Fault) -> tuple[Outcome, frozenset[MessageKey]]:
+    def _run(self, fault: Fault) -> tuple[Outcome, frozenset[MessageKey | CallKey]]:
         """Return the outcome of one run, and the messages that it has sent again."""
         scenario, tracing = self._scenario_with(fault), Tracing(usual_ns=self._usual.longest_ns)
         result = try_run(scenario, self._task.seed, tracing=tracing)

@@ -6,16 +6,19 @@ it, so the message keeps its id and its place in the results, and its function r
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from palm.core.client.node import ClientNode
 from palm.core.delivery.dedup import Answer
 from palm.core.effect import Effect
 from palm.core.event import BatchReceived, Event
 from palm.core.message import Batch, Failure, JobId, Status
+from palm.named_jobs.blocks.messages import BlockAnswer
+from palm.named_jobs.blocks.sender import BlockSender
 from palm.search.judge import Judge
 from palm.sim.cluster import Cluster
 from palm.sim.kernel import NANOSECONDS
@@ -45,6 +48,11 @@ class CallKey(NamedTuple):
     sequence: int
     payload: str
 
+    @property
+    def caller(self) -> str:
+        """Its name in reports."""
+        return self.function
+
     @classmethod
     def of(cls, call: Execution) -> CallKey:
         return cls(call.function, cast(JobId, call.job).number, call.sequence, call.payload)
@@ -65,21 +73,26 @@ class Resending:
         self.is_on = False
         self.calls = defaultdict[MessageKey, list[Execution]](list)
         self.unrepeatable: set[Execution] = set()
-        self.resent: dict[MessageKey, str] = {}
+        self.resent: dict[MessageKey | CallKey, str] = {}
         self.explained: dict[MessageKey, str] = {}
         self._cluster, self._judge, self._programs = cluster, judge, programs
         self._resent_ns: dict[MessageKey, int] = {}
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        real_handle = ClientNode.handle
+        real_handle, real_on_answer = ClientNode.handle, BlockSender._on_answer
 
         def handle(node: ClientNode, event: Event, now: int) -> list[Effect]:
             if type(event) is BatchReceived and event.batch.statuses and self._judge.faults:
                 self._judge_failures(node, event.batch)
             return real_handle(node, event, now)
 
-        with patched(ClientNode, "handle", handle):
+        def on_answer(sender: BlockSender, block: Any, answer: BlockAnswer) -> None:
+            if answer.failed and self._judge.faults and self.is_on:
+                self._return_failed_rows(answer, sender._context.prefix)
+            real_on_answer(sender, block, answer)
+
+        with patched(ClientNode, "handle", handle), patched(BlockSender, "_on_answer", on_answer):
             yield
 
     def key_of(self, job: JobId, sequence: int) -> MessageKey | None:
@@ -112,6 +125,25 @@ class Resending:
             self._resent_ns.setdefault(key, now_ns + RESEND_AFTER_NS)
             self._forget_failure(job.id, key.sequence)
             batch.statuses[index], batch.payloads[index], batch.delay = Status.BUSY, b"", RESEND_AFTER_NS
+
+    def _return_failed_rows(self, answer: BlockAnswer, id_prefix: str) -> None:
+        """Report the rows of a block that the fault has failed as not run, so that their job sends them singly."""
+        by_id = defaultdict[object, list[Execution]](list)
+        for call in sorted(self.unrepeatable, key=lambda call: call.began_ns):
+            by_id[call.message[0]].append(call)
+        returned = []
+        for sequence, (status, encoded) in list(answer.failed.items()):
+            if status != Status.FAILED or not (calls := by_id[f"{id_prefix}{sequence}"]):
+                continue
+            failure = decode_failure(encoded)
+            if not (failure.status or failure.retry) and self._judge.cause_of_failure(failure.kind, calls):
+                self.resent[CallKey.of(calls[0])] = describe_failure(failure)
+                self.unrepeatable.difference_update(calls)
+                returned.append(sequence)
+                del answer.failed[sequence]
+        if returned:
+            answer.returned = [*answer.returned, *returned]
+            time.sleep(RESEND_AFTER_NS / NANOSECONDS)  # on the sender's simulated thread
 
     def _forget_failure(self, job: JobId, sequence: int) -> None:
         for serving in filter(None, (instance.serving for instance in self._cluster.all_instances)):
