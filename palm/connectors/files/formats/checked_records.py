@@ -36,6 +36,8 @@ def _may_be_misread(records: ColumnRows, types: JobTypes, declared: Container[st
         kinds = set(map(kind_of, scalars_in(hinted[name].type))) if name in hinted else set()
         if name in declared and not kinds <= {"bool", "int64", "double", "string"}:
             return True
+        if name in records.decoded:  # the parser has looked for nanoseconds
+            continue
         if kinds & TIME_KINDS and count_decimals(msgspec.json.encode(list(filter(None, cells)))) > 6:
             return True
     return False
