@@ -41,18 +41,17 @@ from __future__ import annotations
 
 from contextlib import closing
 from contextvars import copy_context
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from math import inf
 from types import GeneratorType
 from typing import Any, Callable, Generator, Iterator, Protocol, Sequence
-
-import msgspec
 
 from palm.core.delivery.parts import MAX_PARTS
 from palm.direct.worker.bypass import Bypass
 from palm.direct.worker.flat_functions import FlatFunction
 from palm.direct.worker.outcomes import FLAT, Outcome
 from palm.direct.worker.ranges import Rows
+from palm.named_jobs.blocks.results import encode_rows
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.codecs import is_iterator_hint
 from palm.payloads.flat_types import Fields, compile_checks
@@ -263,19 +262,11 @@ class FlatLoop:
 
 def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[bytes]:
     """Return the JSON of each flat result whose fields are in `cells`. `model` is their class if it is pydantic's."""
+    if model is None:
+        return encode_rows(list(fields), cells)
+    write = fields_encoder(model)  # it spells some values differently, which shows if their column is text
     columns = [cells[index :: len(fields)] for index in range(len(fields))]
-    if model is not None:  # it spells some values differently, which shows if their column is text
-        write = fields_encoder(model)
-        return [write(dict(zip(fields, row, strict=True))) for row in zip(*columns, strict=True)]
-    return list(map(_write, map(_row_class(*fields), *columns)))
-
-
-_write = msgspec.json.Encoder().encode
-
-
-@lru_cache(maxsize=256)
-def _row_class(*names: str) -> Any:
-    return msgspec.defstruct("Row", names, gc=False)
+    return [write(dict(zip(fields, row, strict=True))) for row in zip(*columns, strict=True)]
 
 
 def _encode_rest(
