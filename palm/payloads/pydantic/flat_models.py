@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import lru_cache
+from types import GenericAlias
 from typing import Any
+
+import msgspec
 
 from palm.payloads.flat_types import Fields, flat_fields
 from palm.payloads.pydantic.traits import schema_parts
@@ -49,6 +52,29 @@ def fields_encoder(model: Any) -> Callable[[dict[str, Any]], bytes]:
 
     row = TypedDict("row", _hints_of(model))  # type: ignore[misc]  # made at run time
     return TypeAdapter(row).serializer.to_json
+
+
+def is_written_plainly(model: Any, cells: list[Any]) -> bool:
+    """Whether msgspec writes the same JSON as pydantic for `cells`, which are the fields of one model after another.
+
+    Comparing whole columns takes a fraction of the time that `fields_encoder` needs.
+    """
+    width = len(model.model_fields)
+    columns = ((write, cells[index::width]) for index, write in _column_encoders(model).items())
+    return all(write(column) == msgspec.json.encode(column) for write, column in columns)
+
+
+@lru_cache(maxsize=256)
+def _column_encoders(model: Any) -> dict[int, Callable[[list[Any]], bytes]]:
+    """Return pydantic's encoder for a list of each field's values, by index, unless they have only one spelling."""
+    from pydantic import TypeAdapter
+
+    hints = _hints_of(model)
+    return {
+        index: TypeAdapter(GenericAlias(list, hints[name])).serializer.to_json
+        for index, (name, field) in enumerate(flat_fields(hints).items())
+        if field.cls not in (bool, int, str)
+    }
 
 
 def _hints_of(model: Any) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from palm.named_jobs.blocks.messages import BlockAnswer
 from palm.named_jobs.blocks.results import NO_OUTCOME, ResultBlock
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.sender import with_digits
+from palm.payloads.pydantic.flat_models import is_written_plainly
 
 FULL_ANSWER_BYTES = 8 << 20
 """The size at which further outcomes wait for the next answer. Such results gain nothing from blocks."""
@@ -110,7 +111,7 @@ class AnswerEncoder:
         if are_flat and schema is not None and (stream := self._stream_of(cells, schema)):
             answer.streams[sequences[0]] = stream
             size_bytes += len(stream)
-        if are_flat and self._model is None:
+        if are_flat and (self._model is None or is_written_plainly(self._model, cells)):
             names, data = list(self._fields), msgspec.json.encode(cells)
         else:
             outcomes = self._encoded(outcomes, cells, payloads)
