@@ -128,8 +128,8 @@ def generated(invocation, index, value):
 """
 """The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
 
-_DATACLASS_READING = {"load": "", "read": "record.{}", "missing": "AttributeError", "order_check": ""}
-_MODEL_READING = {
+_DATACLASS_READING: dict[str, Any] = {"load": "", "read": "record.{}", "missing": "AttributeError", "order_check": ""}
+_MODEL_READING: dict[str, Any] = {
     "load": "state = record.__dict__\n",  # once, because a model's `__getattr__` slows every attribute
     "read": "state[{!r}]",
     "missing": "KeyError",
@@ -254,7 +254,7 @@ class FlatLoop:
             "width": len(flat.result_fields),
         }
         reading = _MODEL_READING if flat.result_model else _DATACLASS_READING
-        generate = partial(compile_checks, max_bytes=max_bytes, **reading)
+        generate: Callable[..., Any] = partial(compile_checks, max_bytes=max_bytes, **reading)
         scope["finish"] = generate(_FINISH_SOURCE, flat.result_fields, scope)
         begin = "" if begins is None else "notify_begin(invocation, index)"
         return generate(_LOOP_SOURCE, flat.result_fields, scope, inputs=inputs, begin=begin, call=call)  # type: ignore[no-any-return]  # generated

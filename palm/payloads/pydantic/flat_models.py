@@ -70,8 +70,9 @@ def _column_encoders(model: Any) -> dict[int, Callable[[list[Any]], bytes]]:
     from pydantic import TypeAdapter
 
     hints = _hints_of(model)
+    lists: dict[str, Any] = {name: GenericAlias(list, hint) for name, hint in hints.items()}
     return {
-        index: TypeAdapter(GenericAlias(list, hints[name])).serializer.to_json
+        index: TypeAdapter(lists[name]).serializer.to_json
         for index, (name, field) in enumerate(flat_fields(hints).items())
         if field.cls not in (bool, int, str)
     }
