@@ -121,10 +121,10 @@ def test_workers_of_another_release_get_single_rows_and_the_job_is_not_marked(si
 
 def test_blocks_end_when_the_function_becomes_slow_and_return_when_it_is_quick_again(sim, in_blocks):
     sim.serve(Hotel, name="hotel", service_s=0)
-    source = write_stays(sim, 16_000, lambda id: LONGER if 2000 <= id < 3000 else 2)
+    source = write_stays(sim, 30_000, lambda id: LONGER if 3000 <= id < 4000 else 2)
 
-    assert sim.client().run("job", source, "hotel.plain").ledger.delivered == sim.count("handling") == 16_000
-    assert {1999, 15_999} <= set(in_blocks) and 2999 not in in_blocks
+    assert sim.client().run("job", source, "hotel.plain").ledger.delivered == sim.count("handling") == 30_000
+    assert {2999, 29_999} <= set(in_blocks) and 3999 not in in_blocks
 
 
 def test_one_delay_does_not_end_blocks(sim, in_blocks):

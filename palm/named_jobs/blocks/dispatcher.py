@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from itertools import chain
+from itertools import chain, islice
 from math import inf
 from typing import Callable, Literal, Mapping, Sequence
 
@@ -32,12 +32,16 @@ from palm.named_jobs.waiting_results import WaitingResults
 
 HELD_BACK_AFTER_ROWS = 512
 HOLD_S = 0.2
-"""Until a trial has failed, only so many single rows are unfinished, or an in-memory job would take tens of thousands
-before the first block. The number doubles whenever it has held rows back for this long.
+"""Unless the last trial has failed, only so many single rows are unfinished, or an in-memory job would take tens of
+thousands before the next block. The number grows with each row that ends outside a trial, and doubles whenever it has
+held rows back for this long.
 """
 
 MIN_ROWS_FOR_TABLES = 16_384
 """A smaller job would lose more time while its workers import pyarrow than their tables could save."""
+
+MAX_SAMPLE_BYTES = 16 << 10
+"""The largest result that is kept to predict a schema. Larger ones come from a function that is too slow for blocks."""
 
 _NOTE = "may have blocks"
 
@@ -142,10 +146,13 @@ class Dispatcher:
         """Record the outcomes of single rows."""
         self._results.record(progress)
         if self._trials is not None and len(self._sample) < SAMPLE_ROWS:
-            self._sample += chain.from_iterable(map(results_of, progress.endings[:SAMPLE_ROWS]))
+            results = islice(chain.from_iterable(map(results_of, progress.endings)), SAMPLE_ROWS)
+            self._sample += [result for result in results if len(result) <= MAX_SAMPLE_BYTES]
         with self._threads.changed:
             was_holding_back = self._is_holding_back
             self._unfinished -= len(progress.sequences)
+            if self._mode == "rows":
+                self._max_unfinished += len(progress.sequences)
             if was_holding_back and not self._is_holding_back:
                 self._threads.changed.notify_all()
             if self._trials is None or not self._trials.is_due_after(len(progress.sequences), time.monotonic()):
@@ -218,7 +225,7 @@ class Dispatcher:
             self._trials.on_quick()
         elif self._mode != "rows":
             self._trials.on_slow()
-            self._max_unfinished = inf
+            self._max_unfinished = inf if self._mode == "trial" else HELD_BACK_AFTER_ROWS
         self._set_mode("rows" if is_slow else "blocks")
 
     def on_returned(self, inputs: Inputs, sequences: Sequence[int]) -> None:
