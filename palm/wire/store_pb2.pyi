@@ -247,12 +247,14 @@ class StoreRow(_message.Message):
     class History(_message.Message):
         __slots__ = ("branches",)
         class Branch(_message.Message):
-            __slots__ = ("start", "name")
+            __slots__ = ("start", "name", "followers")
             START_FIELD_NUMBER: _ClassVar[int]
             NAME_FIELD_NUMBER: _ClassVar[int]
+            FOLLOWERS_FIELD_NUMBER: _ClassVar[int]
             start: int
             name: str
-            def __init__(self, start: _Optional[int] = ..., name: _Optional[str] = ...) -> None: ...
+            followers: _containers.RepeatedScalarFieldContainer[str]
+            def __init__(self, start: _Optional[int] = ..., name: _Optional[str] = ..., followers: _Optional[_Iterable[str]] = ...) -> None: ...
         BRANCHES_FIELD_NUMBER: _ClassVar[int]
         branches: _containers.RepeatedCompositeFieldContainer[StoreRow.History.Branch]
         def __init__(self, branches: _Optional[_Iterable[_Union[StoreRow.History.Branch, _Mapping]]] = ...) -> None: ...

@@ -4,6 +4,8 @@ from an outdated disk, but no acknowledged write disappears from all disks, and 
 
 from __future__ import annotations
 
+from typing import Iterable
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,7 +13,10 @@ from hypothesis import strategies as st
 from palm.core.event import InstanceDown
 from palm.core.message import Batch, Header, JobId
 from palm.core.route import parse_route
+from palm.core.store.key_value import StoreContent
+from palm.core.store.replica import Replica, State
 from palm.core.store_data.protocol import Code, Op, StoreRequest
+from palm.core.store_data.rows import HistoryRow, Row
 from palm.testing.harness import NS
 from palm.wire import store as words
 from palm.wire.codec import Codec
@@ -81,3 +86,46 @@ def test_outdated_disk_never_destroys_newer_data(runs: list[list[tuple[int, int]
                 contents = {frozenset(map(repr, rows_of(one.node.replica.store))) for one in world.processes.values()}
                 assert len(contents) == 1, "the replicas differ"
         started_count = world.started_count
+
+
+class PreviousReplica(Replica):
+    """A replica of the previous release, which neither keeps nor reports branches."""
+
+    def _record_change(self, rows: Iterable[Row], undo: StoreContent | list[Row]) -> None:
+        self.store.branches = ()
+        super()._record_change([row for row in rows if not isinstance(row, HistoryRow)], undo)
+
+    def state(self, term: int) -> State:
+        return super().state(term)._replace(branch=None)
+
+
+@pytest.mark.reaches("a disk without branches joins a primary that has them")
+@settings(max_examples=scaled(60), deadline=None)
+@given(st.lists(st.tuples(st.integers(0, 2), st.booleans(), st.integers(0, 1)), min_size=4, max_size=8))
+def test_rolling_upgrade_copies_no_disk_aside(steps: list[tuple[int, bool, int]]) -> None:
+    """Each step starts or restarts a disk's instance with either release, and writes before and after the start."""
+    disks, written, world = [Disk(number) for number in range(3)], 0, World()
+    world.callers = {CALLER: Codec()}
+    for which, is_previous, writes in [(0, False, 1), (1, True, 1), *steps]:
+        disk = disks[which]
+        for peer in [peer for peer, process in world.processes.items() if process.disk is disk]:
+            del world.processes[peer], world.alive[peer]
+            world.broadcast(InstanceDown(SERVER, peer))
+            run_until_quiet(world)
+            for _ in range(writes):
+                written += 1
+                write(world, written)
+        world.start(disk)
+        store = disk.read()
+        if is_previous:
+            store.branches = ()
+            [*world.processes.values()][-1].node.replica = PreviousReplica(disk.name, store, durable=True)
+        elif store.version and not store.branches and world.processes[world.lead.holder].node.replica.store.branches:
+            reach("a disk without branches joins a primary that has them")
+        run_until_quiet(world)
+        for _ in range(writes):
+            written += 1
+            write(world, written)
+
+        assert [one.name for one in disks if one.replaced] == []
+        assert {len(one.node.replica.store.items) for one in world.processes.values()} == {written}

@@ -65,8 +65,8 @@ MAX_BRANCHES = 256
 """How many branches of its history a store remembers. A replica from an earlier one counts as diverged."""
 
 _BRANCH_PREFIX = "\0"
-"""Deleting this prefix and a name starts a branch. No client can send such a key, and for replicas of the previous
-release, the entry deletes a key that does not exist.
+"""Deleting this prefix and a name starts a branch, or adds the follower that the request's value names. No client can
+send such a key, and for replicas of the previous release, the entry deletes a key that does not exist.
 """
 
 _BRANCH_JOB = JobId(Peer("branches-of-the-history"), 0, 0)
@@ -149,20 +149,39 @@ class StoreContent:
         store.items = items
         return store
 
-    def branch_entry(self, term: int, name: str) -> LogEntry:
-        """Return the log entry that begins a new branch, which other replicas can follow without a snapshot."""
+    def branch_entry(self, term: int, name: str, follower: str = "") -> LogEntry:
+        """Return the log entry that begins a new branch, which other replicas can follow without a snapshot. With
+        `follower`, the entry instead adds that replica to the `Branch.followers` of the latest branch.
+        """
         version = self.version + 1
-        request = StoreRequest(Op.DELETE, _BRANCH_PREFIX + name)
+        request = StoreRequest(Op.DELETE, _BRANCH_PREFIX + name, follower.encode())
         return LogEntry(Position(term, version), request, _BRANCH_JOB, version, floor=version)
 
     def _with_branch(self, start: int, name: str) -> HistoryRow:
         return HistoryRow((*self.branches, Branch(start, name))[-MAX_BRANCHES:])
 
+    def _history_rows(self, request: StoreRequest, version: int) -> list[Row]:
+        """Return the rows that a deletion changes if `branch_entry` has made it."""
+        if not request.key.startswith(_BRANCH_PREFIX):
+            return []
+        name, follower = request.key[1:], request.value.decode(errors="replace")
+        if not follower:
+            return [self._with_branch(version, name)]
+        branches = (
+            one._replace(followers=(*one.followers, follower)) if one.name == name else one for one in self.branches
+        )
+        return [HistoryRow(tuple(branches))]
+
+    def was_followed_by(self, replica_name: str, version: int) -> bool:
+        """Whether the replica is among the `Branch.followers` of the branch that `version` is on."""
+        name = self.branch_at(version)
+        return any(one.name == name and replica_name in one.followers for one in self.branches)
+
     def branch_at(self, version: int) -> str:
         """Return the name of the branch that a version is on, or "" if it is before the first one."""
-        for start, name in reversed(self.branches):
-            if start <= version:
-                return name
+        for branch in reversed(self.branches):
+            if branch.start <= version:
+                return branch.name
         return ""
 
     def shares_history(self, epoch: int, version: int, branch: str | None) -> bool:
@@ -416,7 +435,7 @@ class StoreContent:
                 return self._set(value, self._ok_reply(key, version)._replace(size=len(value)))
             case Op.DELETE:
                 if self.items.get(key) is None:
-                    rows: list[Row] = [self._with_branch(version, key[1:])] if key.startswith(_BRANCH_PREFIX) else []
+                    rows = self._history_rows(request, version)
                     return Reply(Code.MISSING, key=key, version=version, epoch=self.epoch), rows, ()
                 return self._ok_reply(key, version), [self._row(key, None)], (WriteResult(version, "delete", key),)
             case Op.DROP:

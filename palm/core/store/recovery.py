@@ -83,6 +83,12 @@ class Recovery:
         """
         return self._source, self._chunk_count
 
+    @property
+    def has_begun_branch(self) -> bool:
+        """Whether the latest branch of the local replica's history began in this term."""
+        store = self._replica.store
+        return store.branch_at(store.version) == self._branch
+
     def is_paused(self, now: int) -> bool:
         return now < self._paused_until
 

@@ -126,6 +126,10 @@ class Branch(NamedTuple):
 
     start: int
     name: str
+    followers: tuple[str, ...] = ()
+    """The replicas that were in sync on this branch without knowing it, because they or the primary that filled them
+    ran the previous release.
+    """
 
 
 class HistoryRow(NamedTuple):
