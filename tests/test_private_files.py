@@ -15,6 +15,7 @@ from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.net import storage
 from palm.net.recording import Tape
 from palm.net.saved_copies import SavedCopyFiles
+from palm.ports.saved_copies import CopyFile
 
 Modes = dict[str, int]
 
@@ -54,7 +55,7 @@ def use_store_with_large_batch(folder: Path) -> Modes:
 def save_store(folder: Path) -> Modes:
     copies = SavedCopyFiles(str(folder), "palm", "shop")
     if not copies.find():  # a copy is never written again
-        copies.mark_outdated(asyncio.run(copies.write("replica", 1, [(b"session", b"secret")])))
+        copies.mark_outdated(asyncio.run(copies.write(CopyFile(1, "replica", "0a", False), [(b"session", b"secret")])))
     return modes_in(folder)
 
 

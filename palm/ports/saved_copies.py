@@ -16,8 +16,17 @@ class CopyFile(NamedTuple):
 
     version: int
     name: str
-    path: str
+    fingerprint: str
+    """Hexadecimal digits that are equal for copies with the same content."""
+    is_remote: bool
+    """Whether the replica used a registry that is not on loopback."""
+    path: str = ""
     is_outdated: bool = False
+
+    @property
+    def suffix(self) -> str:
+        """The part of the file's name that follows the server's name."""
+        return f".{self.version}.{self.fingerprint}.{self.name}{'.remote' if self.is_remote else ''}.store"
 
 
 class SavedCopies(Protocol):
@@ -26,8 +35,15 @@ class SavedCopies(Protocol):
     def find(self) -> list[CopyFile]:
         """Return the complete copies, with the highest version first."""
 
-    async def write(self, name: str, version: int, records: Changes) -> CopyFile:
-        """Save a copy atomically and durably. Raises StorageError, after which nothing has been saved."""
+    async def write(self, copy: CopyFile, records: Changes) -> CopyFile:
+        """Save a copy atomically and durably, and return it with its path.
+
+        Copies with the same content take the time and the space of one. Raises StorageError, after which nothing has
+        been saved.
+        """
+
+    def discard_unfinished(self) -> bool:
+        """Delete the data of a `write` whose process has died, and return whether there was any."""
 
     def read(self, copy: CopyFile) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         """Yield a copy's records in chunks, in the order in which they were written.

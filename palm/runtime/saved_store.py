@@ -7,6 +7,7 @@ docs/internals/store.md.
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Callable
 
 from palm.core.store.key_value import StoreContent
@@ -20,6 +21,9 @@ from palm.ports.saved_copies import CopyFile, SavedCopies
 from palm.runtime.registry.mirror import Mirror
 from palm.runtime.store_loading import load_replica
 from palm.wire.store import decode_store, disk_changes, store_key
+
+SLOW_SAVE_NS = 300_000_000
+"""How long saving may take before the instance says why it has not exited yet."""
 
 
 class SavedStore:
@@ -55,7 +59,14 @@ class SavedStore:
 
         Of the instances that share a directory, only one holds it for that. Raises RegistryError.
         """
-        if self._copies is None or not self._copies.find():
+        if self._copies is None:
+            return
+        if self._copies.discard_unfinished():
+            self._warn(
+                f"{self._subject} was still being saved when its instance was killed, so that copy is lost "
+                "(give it more time to stop, or use --db to persist it)"
+            )
+        if not self._copies.find():
             return
         stored = (await self._host.registry.get(self._key)).find(self._key)
         record = None if stored is None else decode_store(stored.value)
@@ -90,7 +101,7 @@ class SavedStore:
         valid = []
         for copy in self._copies.find():
             # Replicas that exited without a leader may each have saved the same state.
-            if loaded is not None and loaded.name == used and copy.version == loaded.store.version:
+            if loaded is not None and loaded.name == used and copy.fingerprint == _fingerprint(loaded.store):
                 if (copy.name == used or not copy.is_outdated) and self._copies.remove(copy):
                     self._announce(f"{self._subject} is restored from {copy.path}")
             elif copy.name == used:
@@ -98,7 +109,7 @@ class SavedStore:
             elif self._written is not None and copy.name == self._written.name:
                 continue  # `conclude` decides
             elif reason := self._objection(copy, record):
-                if record is not None and not copy.is_outdated:
+                if record is not None and not copy.is_outdated and not self._is_foreign(copy):
                     self._copies.mark_outdated(copy)  # the registry may be empty again at the next start
                 self._reject(copy, reason)
             elif copy.path not in self._rejected:
@@ -111,11 +122,17 @@ class SavedStore:
         """Return the reason why the copy must not be loaded, or "" if it may."""
         if copy.is_outdated:
             return "it is outdated, because the store has continued without it"
+        if record is not None and record.names_as_last_state(copy.name):
+            return ""
+        if self._is_foreign(copy):
+            return "it belongs to a cluster whose registry is not on loopback, which needs --etcd"
         if record is None:
             return "" if self._is_registry_local else "the registry has no record of the store, so it may be outdated"
-        if record.names_as_last_state(copy.name):
-            return ""
         return "the registry does not name it as the store's last state, so it is outdated"
+
+    def _is_foreign(self, copy: CopyFile) -> bool:
+        """Whether the copy is another cluster's, which a run on a development registry must not use up or outdate."""
+        return copy.is_remote and self._is_registry_local
 
     def _reject(self, copy: CopyFile, reason: str) -> None:
         if copy.path not in self._rejected:
@@ -128,15 +145,23 @@ class SavedStore:
         replica = self._node.replica
         if not replica.store.items:
             return ""
+        copy = CopyFile(replica.store.version, replica.name, _fingerprint(replica.store), not self._is_registry_local)
+        notice = self._host.spawn(self._announce_slow_save(), "announce a slow save")
         try:
             if self._copies is None:
                 raise StorageError("it is in memory only")
             records = disk_changes(SnapshotDifference(StoreContent(), replica.store))
-            self._written = await self._copies.write(replica.name, replica.store.version, records)
+            self._written = await self._copies.write(copy, records)
         except StorageError as error:
             self._warn(f"{self._subject} is lost with its last instance: {error} (use --db to persist it)")
             return ""
+        finally:
+            notice.cancel()
         return replica.name
+
+    async def _announce_slow_save(self) -> None:
+        await self._host.sleep(SLOW_SAVE_NS)
+        self._announce(f"{self._subject} is being saved (stopping it now would lose its data)")
 
     def conclude(self, *, is_needed: bool) -> None:
         """Announce the copy that `save` has written, or remove it if another instance has kept the store after all."""
@@ -150,3 +175,9 @@ class SavedStore:
     async def aclose(self) -> None:
         if self._mirror is not None:
             await self._mirror.aclose()
+
+
+def _fingerprint(store: StoreContent) -> str:
+    """Return a short name for the store's content. A position on a branch of the history determines that content."""
+    state = f"{store.epoch} {store.position.term} {store.version} {store.branch_at(store.version)}"
+    return blake2b(state.encode(), digest_size=6).hexdigest()

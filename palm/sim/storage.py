@@ -118,6 +118,8 @@ class SavedFolder:
         self.files: dict[CopyFile, list[tuple[bytes, bytes]]] = {}
         self.outdated: set[CopyFile] = set()
         self.claims: dict[CopyFile, Host] = {}
+        self.writer: Host | None = None
+        """The process that began the latest write, unless a write has ended since."""
         self.full = False
 
 
@@ -132,13 +134,21 @@ class SimSavedCopies:
         folder = self._folder
         return [copy._replace(is_outdated=copy in folder.outdated) for copy in sorted(folder.files, reverse=True)]
 
-    async def write(self, name: str, version: int, records: Changes) -> CopyFile:
+    async def write(self, copy: CopyFile, records: Changes) -> CopyFile:
+        self._folder.writer = self._host
         await self._host.sleep(DrawKey(self._host.kernel.seed, f"{self._host.label}/save").sample(SYNC, 0))
+        self._folder.writer = None
         if self._folder.full:
             raise StorageError(_full_text(self._host))
-        copy = CopyFile(version, name, f"{self._folder.path}.{version}.{name}.store")
+        copy = copy._replace(path=self._folder.path + copy.suffix)
         self._folder.files[copy] = [(key, value) for key, value in records if value is not None]
         return copy
+
+    def discard_unfinished(self) -> bool:
+        if self._folder.writer is None or self._folder.writer.alive:
+            return False
+        self._folder.writer = None
+        return True
 
     async def read(self, copy: CopyFile) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         if copy not in self._folder.files:

@@ -13,7 +13,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from palm.errors import StoreRefused, StoreUnavailable
 from palm.messaging.store.handles import give_up_replicas
+from palm.sim import storage
 from palm.sim.cluster import ServerSpec, SimInstance
+from palm.sim.draws import Fixed
 from palm.sim.storage import Disk
 from palm.testing.simulate import Simulation, simulate
 from tests.support.examples import scaled
@@ -288,6 +290,51 @@ def test_copy_outlives_an_instance_that_crashes_before_the_store_serves() -> Non
         sim.cluster.crash(instance)
         shelf.start([instance])
         assert shelf.store.list() == ["a"]
+
+
+def test_save_that_a_crash_interrupts_is_reported_once() -> None:
+    with Simulation(seed=1) as sim:
+        shelf = Shelf(sim, 1)
+        [instance] = shelf.instances
+        shelf.store.put("a", b"x")
+        sim.cluster.drain(instance)
+        while sim.cluster.saved_folder(instance).writer is None:
+            sim.run(0.0001)
+        for _ in range(2):
+            sim.cluster.crash(instance)
+            shelf.start([instance])
+        [line] = shelf.logged("was still being saved")
+        assert "is lost" in line and "--db" in line
+
+
+@pytest.mark.parametrize("takes_s", [0.1, 2])
+def test_only_a_slow_save_is_announced_beforehand(takes_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(storage, "SYNC", Fixed(int(takes_s * 1e9)))
+    with Simulation(seed=1) as sim:
+        shelf = Shelf(sim, 1)
+        shelf.store.put("a", b"x")
+        shelf.stop(shelf.instances)
+        assert len(shelf.logged("is being saved")) == (takes_s > 1) and shelf.logged("is saved in")
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_development_run_leaves_the_copy_of_a_remote_cluster_alone(count: int) -> None:
+    """The development cluster saves and restores its own store, at the same version, in the same directory."""
+    with Simulation(seed=1) as remote_sim:
+        remote = Shelf(remote_sim, count)
+        remote.store.put("remote", b"x")
+        remote.stop(remote.instances)
+        [path] = remote.files
+        folders = remote_sim.cluster.saved_folders
+    with Simulation(seed=2) as sim:
+        sim.cluster.saved_folders = folders
+        local = Shelf(sim, count, options={"is_registry_local": True})
+        local.store.put("local", b"x")
+        local.stop(local.instances)
+        local.start(local.instances)
+        assert local.store.list() == ["local"] and local.files == [path]
+        assert not sim.cluster.saved_folder(local.instances[0]).outdated
+        assert all("--etcd" in line for line in local.logged(path)) and local.logged(path)
 
 
 def test_unused_store_stays_open_for_the_instance_with_the_copy() -> None:
