@@ -224,7 +224,8 @@ class ServerBlock:
     """The names of the methods that clients may call. The default is the list that the server's source file passes to
     `run_server`.
     """
-    memory: Annotated[str, FieldKey("memory", one_of("a kind of memory", ["volatile", "durable"]))] = "volatile"
+    memory: Annotated[str, FieldKey("memory", one_of("a kind of memory", ["volatile", "durable", "only"]))] = "volatile"
+    """Where the store is kept: as by default, as with `palm run --db`, or as with `palm run --memory-only`."""
     service: Annotated[Distribution, FieldKey("service", DELAY)] = ZERO
     """The simulated time that the server takes to handle each message. Computation in user code takes no simulated time
     by itself. Any time that user code spends sleeping or calling other servers counts towards the handling time.

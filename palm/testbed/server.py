@@ -108,7 +108,7 @@ class ServerProcess:
             ),
             instrument=instrument,
             storage=storage,
-            saved_copies=SavedCopyFiles(config.folder, "palm", config.server),
+            saved_copies=None if block.memory == "only" else SavedCopyFiles(config.folder, "palm", config.server),
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
             on_retire=self._start_drain,

@@ -328,7 +328,7 @@ def _server_tree(spec: ServerSpec, folder: Path) -> Tree:
         "instances": str(len(spec.machines)),
         "service": format_distribution(spec.service),
         **({"functions": [quote(function) for function in spec.functions]} if spec.functions else {}),
-        **({"memory": "durable"} if spec.durable else {}),
+        **({"memory": "durable" if spec.durable else "only"} if spec.durable or spec.memory_only else {}),
         **({"options": {key: str(value) for key, value in spec.options.items()}} if spec.options else {}),
     }
 

@@ -204,6 +204,17 @@ TestRestarts.settings = settings(
 )
 
 
+def test_memory_only_server_overrides_the_default_of_a_durable_simulation() -> None:
+    with Simulation(seed=1, durable=True) as sim:
+        sim.serve(Plain, name="kv", memory_only=True)
+        store = sim.client().store("kv")
+        store.put("a", b"x")
+        sim.drain("kv[0]")
+        sim.run(5)
+        sim.restart("kv[0]")
+        assert store.list() == []
+
+
 def test_simulation_saves_the_store_by_default() -> None:
     """Keys keep their expiry, and a watch resumes."""
     with simulate(Plain, name="kv", seed=1) as sim:

@@ -11,6 +11,7 @@ from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
 from palm.sim.draws import Fixed, LogNormal, Mix
+from palm.sim.history import EntryKind
 from palm.sim.network import Ends, Lose
 from palm.testing import Link, Simulation, simulate
 from palm.testing.recorder import write_scenario
@@ -23,8 +24,35 @@ class Shout(RegisteredServer):
         return payload.upper()
 
 
+class Counts(RegisteredServer):
+    def count(self, _: bytes) -> bytes:
+        number = self.store.increment("n")
+        self.mark(f"counted-{number}")
+        return b"%d" % number
+
+
 def save_scenario(sim: Simulation, folder: Path) -> Scenario:
     return load(write_scenario(sim.recording, "kept", "A test.", folder))
+
+
+@pytest.mark.parametrize(
+    ("options", "memory"),
+    [({}, "volatile"), ({"memory_only": True}, "only"), ({"memory_only": True, "durable": True}, "durable")],
+)
+def test_recorded_scenario_keeps_or_loses_a_store_as_its_test_did(
+    options: dict[str, bool], memory: str, tmp_path: Path
+) -> None:
+    with simulate(Counts, name="counts", seed=1, **options) as sim:
+        client = sim.client()
+        client.call("counts.count", b"")
+        sim.drain("counts[0]")
+        sim.run(5)
+        sim.restart("counts[0]")
+        assert client.call("counts.count", b"") == (b"1" if memory == "only" else b"2")
+        scenario = save_scenario(sim, tmp_path)
+    assert scenario.world.servers["counts"].memory == memory
+    marks = [entry.detail for entry in run(scenario, 1).history.entries if entry.kind is EntryKind.MARK]
+    assert marks == ["counted-1", "counted-1" if memory == "only" else "counted-2"]
 
 
 def test_recorded_scenario_contains_every_fault(tmp_path: Path) -> None:
