@@ -125,13 +125,13 @@ class SavedCopyFiles:
             forks.register_fd(self._claim_fd)
             fcntl.flock(self._claim_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            self._release()
+            self.release()
             return False
         except OSError:
             pass  # `read` reports why
         return True
 
-    def _release(self) -> None:
+    def release(self) -> None:
         if self._claim_fd is not None:
             forks.close_fd(self._claim_fd)
             self._claim_fd = None
@@ -142,7 +142,6 @@ class SavedCopyFiles:
             sync_folder(self._folder)
 
     def remove(self, copy: CopyFile) -> bool:
-        self._release()  # an open file would keep its disk space
         try:
             os.unlink(copy.path)
             Path(copy.path + OUTDATED).unlink(missing_ok=True)

@@ -54,6 +54,9 @@ class SavedCopies(Protocol):
     def claim(self, copy: CopyFile) -> bool:
         """Return True unless another running process has claimed the copy. A claim does not stop anybody's `read`."""
 
+    def release(self) -> None:
+        """End this process's claim, if it has one. Until then, a removed copy keeps its disk space."""
+
     def mark_outdated(self, copy: CopyFile) -> None:
         """Keep the copy, but have `find` report it as outdated from now on."""
 

@@ -73,6 +73,9 @@ class SavedStore:
         valid = self.review(record)
         if valid and not self._node.replica.store.epoch and self._copies.claim(valid[0]):
             await self.load(record)
+            if self._node.replica.saved is None:
+                self._copies.release()
+                return
             self._mirror = Mirror(self._host, self._key, self._on_record_change, exact=True)
             await self._mirror.start()
 
@@ -116,6 +119,7 @@ class SavedStore:
                 valid.append(copy)
         if loaded is not None and all(copy.name != loaded.name for copy in valid):
             replica.saved = None
+            self._copies.release()
         return valid
 
     def _objection(self, copy: CopyFile, record: StoreRecord | None) -> str:

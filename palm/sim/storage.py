@@ -163,6 +163,9 @@ class SimSavedCopies:
         self._folder.claims[copy] = self._host
         return True
 
+    def release(self) -> None:
+        self._folder.claims = {copy: host for copy, host in self._folder.claims.items() if host is not self._host}
+
     def mark_outdated(self, copy: CopyFile) -> None:
         self._folder.outdated.add(copy)
 

@@ -112,6 +112,8 @@ class Restarts(RuleBasedStateMachine):
         self.increment()
         assert self.sim.now - began < 2
         assert self.shelf.files == before, "the copy is used up"
+        claims = [host for folder in self.sim.cluster.saved_folders.values() for host in folder.claims.values()]
+        assert not any(host.alive for host in claims), "its disk space is free"
 
     @rule(which=st.integers(0, 3))
     def restart_one(self, which: int) -> None:
