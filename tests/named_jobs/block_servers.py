@@ -14,7 +14,7 @@ import pydantic
 
 import palm
 
-RAISES, DROPPED, FLAKY, ODD, POISON, SLOW, LONGER = range(90, 97)
+RAISES, DROPPED, FLAKY, ODD, POISON, SLOW, LONGER, REQUEST = range(90, 98)
 """The numbers of nights with a special effect."""
 
 
@@ -131,6 +131,8 @@ class Hotel(palm.RegisteredServer):
             time.sleep(20)
         if nights == LONGER:
             time.sleep(0.0003)
+        if nights == REQUEST:
+            time.sleep(0.2)
 
 
 class GuardedHotel(Hotel):

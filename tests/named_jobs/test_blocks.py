@@ -20,7 +20,7 @@ from palm.runtime.client.observer import observe
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
 from tests.direct.test_model_of_direct_jobs import supervise
-from tests.named_jobs.block_servers import FLAKY, LONGER, POISON, RAISES, SLOW, GuardedHotel, Hotel
+from tests.named_jobs.block_servers import FLAKY, LONGER, POISON, RAISES, REQUEST, SLOW, GuardedHotel, Hotel
 
 ROWS = 3000
 QUICK_S = 1e-5
@@ -125,6 +125,15 @@ def test_blocks_end_when_the_function_becomes_slow_and_return_when_it_is_quick_a
 
     assert sim.client().run("job", source, "hotel.plain").ledger.delivered == sim.count("handling") == 30_000
     assert {2999, 29_999} <= set(in_blocks) and 3999 not in in_blocks
+
+
+@pytest.mark.parametrize("function", ["record", "untyped"])
+def test_blocks_end_if_a_few_slow_rows_make_the_function_slow(sim, in_blocks, function):
+    sim.serve(Hotel, name="hotel", service_s=0)
+    source = write_stays(sim, 6000, lambda id: REQUEST if id >= 2000 and id % 500 == 499 else 2)
+
+    assert sim.client().run("job", source, f"hotel.{function}").ledger.delivered == sim.count("handling") == 6000
+    assert 1999 in in_blocks and 4400 not in in_blocks
 
 
 def test_one_delay_does_not_end_blocks(sim, in_blocks):

@@ -31,6 +31,11 @@ These take no simulated time.
 MAX_SLOW_TURNS = 16
 """How many turns in a row must be slow before the job is. A busy machine often delays a few."""
 
+MAX_EXCESS_NS = 500_000_000
+"""How far a plain function may fall behind `MAX_ROW_NS` a row. It takes more than one delay, because a longer delay
+ends its turn in another way (see `OVERDUE_NS`).
+"""
+
 
 def can_run_blocks(worker: Worker, header: Header) -> bool:
     """Whether this worker may call a function for the rows of blocks, which have this header."""
@@ -73,17 +78,22 @@ class BlockJob:
         has_overhead = self.flat is None and instance.invoker.context.begins is None
         self._max_row_ns = MAX_ROW_NS + SCHEDULER_ROW_NS * has_overhead
         self._slow_turns = 0
+        self._excess_ns = 0
+        """The time that turns have taken beyond their limit, less the time that later ones have saved."""
 
     def is_cancelled(self) -> bool:
         return self.is_block_closed()
 
     def judge_turn(self, rows: int, took_ns: int) -> bool | None:
         """Count a turn, and return whether the function is slow, or None if that is not known yet."""
-        if self._capacity.is_plain:  # only the last row can have overrun the turn, and a busy machine may be to blame
+        batch = self._capacity.batch or 1  # each row of a batch has been counted with the time of the whole call
+        limit_ns = rows * self._max_row_ns
+        excess_ns = took_ns // batch - limit_ns
+        if self._capacity.is_plain:
+            # Only the last row can have overrun the turn. A busy machine may be to blame, unless it happens often.
+            self._excess_ns = min(max(self._excess_ns + excess_ns, 0), MAX_EXCESS_NS)
             took_ns = min(took_ns, TURN_NS)
-        took_ns //= self._capacity.batch or 1  # each row of a batch has been counted with the time of the whole call
-        if took_ns < rows * self._max_row_ns:
-            self._slow_turns = 0
+        self._slow_turns = 0 if took_ns // batch < limit_ns else self._slow_turns + 1
+        if excess_ns < 0:
             return False
-        self._slow_turns += 1
-        return True if self._slow_turns >= MAX_SLOW_TURNS else None
+        return True if self._slow_turns >= MAX_SLOW_TURNS or self._excess_ns == MAX_EXCESS_NS else None
