@@ -403,7 +403,7 @@ def test_method_explains_only_benchmarks_that_have_a_row() -> None:
 
 def test_architecture_lists_the_layers_that_are_enforced() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    enforced = [layer.replace("palm.", "") for layer in contracts[0]["layers"] if layer != "palm.errors"]
+    enforced = [layer.replace("palm.", "") for layer in contracts[0]["layers"] if "palm.errors" not in layer]
     assert blocks(ROOT / "ARCHITECTURE.md", "text")[1].splitlines() == enforced
 
 
