@@ -50,9 +50,10 @@ DIRECT_PREFIX = "direct "
 CONTINUED_SUFFIX = " (continued by another job)"
 """Follows the description of the source of a job that reads no more files."""
 
-_BLOCKS_MARK = " (in blocks)"
+_BLOCKS_MARK = " (needs a later PALM than 0.16.0 for its blocks)"
 """Follows the stored description of the source once a job has stored a block, which release 0.16.0 cannot read. That
-release then takes the source for a changed one, and refuses to continue the job. `JobInfo` leaves it out.
+release then takes the source for a changed one, and refuses to continue the job. Its error quotes the mark,
+and advises deleting the job, so the mark names the better remedy. `JobInfo` leaves it out.
 """
 
 _FAILED_KEYS = (
