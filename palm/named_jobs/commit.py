@@ -25,7 +25,7 @@ An *ending* is a message's results or its error. A commit holds three kinds of t
     retried    `_retried`                 a message that had failed, and is no longer counted in its chunk
     emitted    `_emitted`                 no message, but a window or a reduction
 
-First endings may also come as a `ResultBlock`, which stays whole in the journal and in the outbox.
+First endings may also come as a `ResultBlock`, which is stored whole, and only once: the outbox refers to it.
 
 A commit can have tens of thousands of endings, so they are kept in parallel lists, and handled by slices and `map`.
 See docs/internals/journal.md.
@@ -50,6 +50,7 @@ from palm.named_jobs.data_warnings import save_warnings
 from palm.named_jobs.isolation import trace_deferred_violation, write_isolating_rejections
 from palm.named_jobs.jobs import JobInfo, mark_as_having_blocks
 from palm.named_jobs.outbox import output_id
+from palm.named_jobs.outbox_rows import encode_form, size_of_row
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.pruning import allow_pruning
 from palm.named_jobs.queues import UnsavedInputs
@@ -486,6 +487,7 @@ class Commit:
         # The inputs from this message on are not pruned while the row exists, because a sink may still reject them.
         lowest = min([*self._retried, *self._sequences[:1], *map(_first_of, self._blocks[:1])], default=None)
         is_same_for_all_sinks = not (already_queued or replays)
+        form = encode_form(self._form, sum(len(block.data) for block in self._blocks if block.has_results))
         data = b""
         for index in self._claim.external_sinks:
             sink_messages = [replay.message for replay in replays if replay.sink == index]
@@ -498,9 +500,9 @@ class Commit:
                 continue
             if not (data and is_same_for_all_sinks):
                 data = pack(sink_messages)
-            row = [self._id, index, self._number, lowest, self._form.value, data]
+            row = [self._id, index, self._number, lowest, form, data]
             tx.defer("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
-            self._outbox_bytes[index] = len(data)
+            self._outbox_bytes[index] = size_of_row(form, len(data))
 
     def _results(self) -> list[MessageResults]:
         """Return the endings that have results, with their sequence numbers and ids."""
@@ -521,8 +523,13 @@ class Commit:
             messages = [message for message in messages if results_of(message.results)]
         if ranks and (self._retried or self._emitted):  # the results of a partly failed message belong among the others
             messages.sort(key=MessageResults.all_ranks)
-        if blocks := [block for block in self._blocks if block.has_results]:
-            messages += [MessageResults(block.first, self._claim.job.prefix, (), block=block) for block in blocks]
+        if self._blocks:
+            messages += [
+                MessageResults(block.first, self._claim.job.prefix, (), block_row=(start, self._number))
+                for start, blocks in self._blocks_by_chunk.items()
+                for block in blocks
+                if block.has_results
+            ]
             messages.sort(key=attrgetter("sequence"))
         return messages
 

@@ -17,6 +17,7 @@ from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.outbox_rows import decode_form, expand_blocks, size_of_row
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
 from palm.named_jobs.records import pack, pack_error, results_of
@@ -134,11 +135,11 @@ class OutboxWriter:
         rows = self._journal.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
         if rows:
             messages = list(chain.from_iterable(_unpack_messages(data) for _, data in rows))
-            form = StringForm(rows[-1][0])
+            form = decode_form(rows[-1][0])
             rejected = []
             if not self._write_with_tables(output_id(last_commit), messages, form):
-                if any(map(attrgetter("block"), messages)):
-                    messages = list(chain.from_iterable(map(MessageResults.expanded, messages)))
+                if any(map(attrgetter("block_row"), messages)):
+                    messages = list(chain.from_iterable(expand_blocks(self._journal, self._job.id, messages)))
                 rejected = write_isolating_rejections(
                     self._write_output,
                     output_id(last_commit),
@@ -149,10 +150,10 @@ class OutboxWriter:
                     partial(self._drop_unstorable, last_commit, messages),
                 )
             self._has_written = True
-            size_bytes = sum(len(data) for _, data in rows)
-            self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, size_bytes, rejected)))
+            stored_bytes = sum(len(data) for _, data in rows)
+            self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, stored_bytes, rejected)))
             with self._threads.changed:
-                self._outbox_bytes[self._index] -= size_bytes
+                self._outbox_bytes[self._index] -= sum(size_of_row(form, len(data)) for form, data in rows)
                 self._threads.changed.notify_all()
         return last_commit
 
@@ -168,14 +169,18 @@ class OutboxWriter:
         """Write the workers' tables in place of their blocks. Returns False if the output must be written as usual."""
         if not self._has_tables or not isinstance(self._sink, FileConnector):
             return False
+        tables = self._traits.tables
+        cached = [message.block_row and tables.pop(message.sequence or 0, None) for message in messages]
+        uncached = [message for message, stream in zip(messages, cached, strict=True) if not stream]
+        expansions = iter(expand_blocks(self._journal, self._job.id, uncached))
         others: list[MessageResults] = []
         streams: list[tuple[int, bytes]] = []
         result_count = 0
-        for message in messages:
-            if message.block is not None and (stream := self._traits.tables.pop(message.block.first, None)):
+        for stream in cached:
+            if stream:
                 streams.append((result_count, stream))
             else:
-                others += (expanded := message.expanded())
+                others += (expanded := next(expansions))
                 result_count += sum(len(results_of(other.results)) for other in expanded)
         write = partial(self._sink._palm_write_tables, output_of(id, others, form, self._traits), streams)
         return bool(streams) and self._journal.retry(write)
@@ -231,7 +236,8 @@ class OutboxWriter:
 
     def _choose_last_commit(self, written_commit: int, tx: Transaction) -> int:
         rows = tx.execute(
-            "SELECT number, length(data) FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
+            "SELECT number, form, length(data) FROM palm_outbox "
+            "WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
             f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
             [*self._key, written_commit, self._journal.commits],
         )
@@ -241,9 +247,9 @@ class OutboxWriter:
         elif isinstance(self._sink, FileConnector) and self._sink._palm_uploads_each_result:
             max_bytes = MAX_UPLOAD_OUTPUT_BYTES
         last_commit, total = written_commit, 0
-        for number, size in rows:
+        for number, form, data_bytes in rows:
             if total < max_bytes:
-                last_commit, total = number, total + size
+                last_commit, total = number, total + size_of_row(form, data_bytes)
         return last_commit
 
     def _load_rows(self, written_commit: int, last_commit: int, tx: Transaction) -> list[Row]:

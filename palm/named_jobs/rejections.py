@@ -13,10 +13,9 @@ from typing import Sequence
 import msgspec
 
 from palm.errors import PalmError, ResultRejected
-from palm.named_jobs.blocks.results import ResultBlock
 from palm.named_jobs.queries import Queries
 from palm.named_jobs.ranks import Ranks, load_ranks, save_ranks
-from palm.named_jobs.records import NumberedIds, pack, pack_error, results_of, unpack, unpack_error
+from palm.named_jobs.records import pack, pack_error, results_of, unpack, unpack_error
 from palm.ports.journal import Transaction
 
 
@@ -28,16 +27,10 @@ class MessageResults(msgspec.Struct, array_like=True, omit_defaults=True, gc=Fal
     results: bytes | tuple[bytes, ...]
     ranks: Ranks | None = None
     """None unless the job is a stream, and if the ranks are unknown."""
-    block: ResultBlock | None = None
-    """Set if this stands for many messages. `id` is then the prefix of their ids, and `results` is empty."""
-
-    def expanded(self) -> list[MessageResults]:
-        """Return the messages with results that this stands for."""
-        if self.block is None:
-            return [self]
-        sequences = self.block.sequences()
-        messages = list(map(MessageResults, sequences, NumberedIds(self.id, sequences), self.block.endings()))
-        return [message for message in messages if message.results != ()] if self.block.counts else messages
+    block_row: tuple[int, int] | None = None
+    """Set if this stands for the `ResultBlock` that begins at `sequence`. It is the `start` and `number` of the block's
+    row in `palm_results`. `id` is then the prefix of the messages' ids, and `results` is empty.
+    """
 
     def all_ranks(self) -> tuple[int, ...]:
         return (self.ranks,) if isinstance(self.ranks, int) else self.ranks or ()

@@ -38,6 +38,7 @@ from palm.named_jobs.job_types import JobTypes, fetch_columns
 from palm.named_jobs.jobs import CONTINUED_SUFFIX, DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, NamedJobs, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
+from palm.named_jobs.outbox_rows import size_of_row
 from palm.named_jobs.owner import save_owner
 from palm.named_jobs.progress import JobStopped
 from palm.named_jobs.pruning import prune
@@ -335,10 +336,9 @@ class NamedJobRunner:
         shared.traits.failure_limit = self._create_limit()
         shared.traits.failure_limit.record = failure_limit.decode_record(above_limit)
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
-        for sink, size in tx.execute(
-            "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
-        ):
-            shared.outbox_bytes[sink] = int(size)
+        shared.outbox_bytes.clear()  # the transaction may be repeated
+        for sink, form, size in tx.execute("SELECT sink, form, length(data) FROM palm_outbox WHERE job = ?", [job.id]):
+            shared.outbox_bytes[sink] += size_of_row(form, size)
         shared.traits.types = JobTypes(self._route, partial(fetch_columns, self._core))
         shared.traits.types.load(tx, job.id)
         shared.traits.types.warnings = DataWarnings(job.name, warnings)

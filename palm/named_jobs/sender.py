@@ -138,16 +138,20 @@ class Segment:
         with self._threads.changed:
             return self._unfinished.span
 
-    def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
+    def run(
+        self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None], *, is_first: bool = True
+    ) -> None:
         """Run this segment's in-memory job until it ends, and report finished messages to the callback `on_endings`.
 
         `on_endings` receives three things for each finished message: its index in this segment, its sequence number in
-        the named job, and its results or error.
+        the named job, and its results or error. A segment that takes over from another one is not `is_first`.
         """
         runner = self._runner
         core = self._client.core
         signal, wait = self._signal, ResultWait(core, runner, None)
         wait.timeout = None  # a source may be quiet for any length of time
+        if not is_first:
+            wait.expect_known_servers()
         with self._threads.changed:
             self._threads.on_stop.append(signal.set)
         try:
@@ -300,6 +304,7 @@ def send_all(
     can_rotate: bool,
     keeps_digits: bool,
     results: RowSupply,
+    is_first: bool = True,
 ) -> None:
     """Send each input of a named job as soon as the input is available, and pass each outcome to `results`. The job's
     route must have only stateless stages.
@@ -322,7 +327,8 @@ def send_all(
         if not (can_rotate and is_due and client.threads.running["sender"] < MAX_SEGMENTS):
             return read_inputs()
         client.threads.spawn(
-            "sender", partial(send_all, client, options, route, types, can_rotate, keeps_digits, results)
+            "sender",
+            partial(send_all, client, options, route, types, can_rotate, keeps_digits, results, is_first=False),
         )
         return None
 
@@ -335,7 +341,7 @@ def send_all(
 
     if (inputs := read_inputs()) is not None:
         segment = Segment(client, route, options, inputs, next_inputs)
-        segment.run(record)
+        segment.run(record, is_first=is_first)
 
 
 def _warn_of_replaced_bytes(threads: JobThreads, types: JobTypes, endings: list[Ending], payloads: list[bytes]) -> None:

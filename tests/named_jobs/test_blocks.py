@@ -6,15 +6,19 @@ import asyncio
 import dataclasses
 import json
 import re
+import time
 from collections import Counter
+from itertools import chain
 
 import pyarrow.parquet
 import pytest
 
 from palm import Files, Table
+from palm.connectors.files.formats import raw_csv
 from palm.direct.worker.blocks import answers
 from palm.direct.worker.blocks.job import TURN_NS
 from palm.errors import DeadLettered
+from palm.named_jobs import outbox
 from palm.named_jobs.blocks import dispatcher, sender
 from palm.runtime.client.observer import observe
 from palm.testing import Simulation
@@ -188,6 +192,23 @@ def test_crash_repeats_at_most_one_answer_and_a_drain_nothing(sim, in_blocks, fa
     assert sim.count("handling") - 6000 <= (TURN_NS / 1e9 / QUICK_S if fault == "crash" else 0)
 
 
+@pytest.mark.parametrize("fault", ["crash", "drain", "freeze"])
+def test_job_waits_as_long_for_its_only_worker_as_one_that_goes_row_by_row(sim, in_blocks, fault, monkeypatch):
+    monkeypatch.setattr(raw_csv, "MAX_ROWS", 200)  # so that some rows have not been sent
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    def stop(name):
+        if fault == "freeze":
+            sim.freeze(name, 50)
+        else:
+            getattr(sim, fault)(name)
+            sim.at(sim.now + 50, lambda: sim.restart(name))
+
+    sim.when("handling", stop, nth=2500)
+
+    assert sim.client(timeout=5).run("job", write_stays(sim, 4000), "hotel.plain").ledger.delivered == 4000
+
+
 def test_job_continues_on_workers_that_refuse_blocks(sim, in_blocks):
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
 
@@ -312,3 +333,34 @@ def test_pruning_keeps_the_failed_rows_of_a_block(sim, in_blocks):
     [failure] = run.failures()
     assert json.loads(failure.payload)["id"] == 2500
     assert 2501 not in [outcome.sequence for outcome in run.outcomes()]
+
+
+class SlowSink:
+    def __init__(self, write_s):
+        self.write_s = write_s
+        self.outputs = {}
+
+    def write(self, output):
+        time.sleep(self.write_s)
+        self.outputs[output.id] = [json.loads(payload)["id"] for payload in output.payloads]
+
+
+def test_outbox_refers_to_blocks_which_outlast_pruning_and_a_crash_of_the_client(sim, in_blocks, monkeypatch):
+    monkeypatch.setattr(outbox, "MAX_OUTPUT_BYTES", 50_000)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    source, sink, client = write_stays(sim, 6000), SlowSink(30), sim.client()
+    stored_bytes = {}
+
+    def measure_and_crash():
+        with sim.journal.transaction(read_only=True) as tx:
+            for table in ("palm_outbox", "palm_results"):
+                [(stored_bytes[table],)] = tx.execute(f"SELECT sum(length(data)) FROM {table}")
+        sim.crash(client)
+
+    sim.at(sim.now + 25, measure_and_crash)
+
+    client.run("job", source, "hotel.plain", into=sink, keep=1)
+
+    assert sorted(chain.from_iterable(sink.outputs.values())) == list(range(6000))
+    assert sim.count("handling") == 6000 and stored_bytes["palm_outbox"] < stored_bytes["palm_results"] / 2
+    assert max(map(len, sink.outputs.values())) < len(in_blocks) * 3 / 4

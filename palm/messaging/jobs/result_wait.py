@@ -50,6 +50,10 @@ class ResultWait:
         self._ready_timeout_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
         self._has_warned = False
 
+    def expect_known_servers(self) -> None:
+        """Wait as long for missing servers as a job does that has already reached them."""
+        self._ready_timeout_s = max(self._ready_timeout_s, STALL_TIMEOUT_S)
+
     def wait_for(self, wake: Wake, pop: Callable[[], Value | None]) -> Steps[Value | None]:
         """Wait until `pop` returns a value. Returns None at the end of the job, and raises WaitTimeout or
         NoSuchServer.

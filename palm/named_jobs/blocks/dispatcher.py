@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from functools import partial
 from itertools import chain, islice
 from math import inf
 from typing import Callable, Literal, Mapping, Sequence
@@ -73,7 +74,7 @@ class Dispatcher:
         options: SendOptions,
         sinks: Sequence[Sink],
         results: WaitingResults,
-        send_rows: Callable[[Dispatcher], None],
+        send_rows: Callable[[Dispatcher, bool], None],
         *,
         may_use_blocks: bool,
     ) -> None:
@@ -99,12 +100,13 @@ class Dispatcher:
         self._sample: list[bytes] = []
         """The first results, from which a Parquet folder predicts its schema."""
         self._rows_in_blocks = 0
+        self._is_large = False
         self._unfinished = 0
         """The number of single rows that have been taken, and have not ended."""
         self._max_unfinished: float = HELD_BACK_AFTER_ROWS if may_use_blocks else inf
 
-    def run(self) -> None:
-        self._send_rows(self)
+    def run(self, *, is_first: bool = True) -> None:
+        self._send_rows(self, is_first)
 
     # -- single rows --------------------------------------------------------------------------------------------------
 
@@ -196,7 +198,9 @@ class Dispatcher:
     def table_schema(self) -> bytes | None:
         """Implements `BlockSupply`."""
         traits = self._context.traits
-        for index, sink in enumerate(self._sinks if self._rows_in_blocks >= MIN_ROWS_FOR_TABLES else ()):
+        rows_to_come = self._context.input_queue.backlog if self._mode == "blocks" else 0
+        self._is_large |= self._rows_in_blocks + rows_to_come >= MIN_ROWS_FOR_TABLES
+        for index, sink in enumerate(self._sinks if self._is_large else ()):
             if self._keeps_blocks and isinstance(sink, FileConnector) and sink._palm_takes_tables:
                 traits.table_sink = index
                 return sink._palm_table_schema(self._sample_output)
@@ -259,7 +263,7 @@ class Dispatcher:
         """Give each kind of waiting work its sender. The caller's own sender keeps the job from ending meanwhile."""
         if not self._is_sending_rows and (self._single_rows or self._mode != "blocks"):
             self._is_sending_rows = True
-            self._threads.spawn("sender", self.run)
+            self._threads.spawn("sender", partial(self.run, is_first=False))
         if self._block_sender is None and not self.has_no_more_blocks:
             self._block_sender = BlockSender(self._context, self._options, self._sinks, self)
             self._threads.spawn("sender", self._block_sender.run)

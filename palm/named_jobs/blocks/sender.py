@@ -130,7 +130,7 @@ class BlockSender:
         route = (Stage(self._context.route[0].server, SHIPPED),)
         client = self._context.client
         self._segment = Segment(client, route, self._options, first, self._next_request, sends_records=False)
-        self._segment.run(self._on_endings)
+        self._segment.run(self._on_endings, is_first=False)
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
