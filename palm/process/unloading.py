@@ -42,7 +42,8 @@ def supervise_unlocked(
     """Like `supervise`, for a process that has loaded the program."""
     if sys.platform != "linux" or green_threads.server_refusal() or not exclusively_locked_fds():
         return supervise(launches, settings, dev_registry)
-    if len(launches) == 1 or settings.watched is not None:  # a replacement needs the old worker's lock
+    settings = replace(settings, import_takes_lock=True)
+    if settings.watched is not None:  # with --reload, the new worker needs the old one's lock
         settings = replace(settings, can_overlap=False)
     handles_sighup = callable(signal.getsignal(signal.SIGHUP))
     state = _State(launches, settings, options.name, options.etcd, options.json_logs, handles_sighup)

@@ -8,6 +8,7 @@ import sys
 import duckdb
 import pytest
 
+from palm.errors import HandlerFailed
 from tests.process.test_preload import App, app, kill
 from tests.process.test_restarts import stop_cleanly
 
@@ -48,13 +49,17 @@ def test_reload_stops_the_old_worker_first(app: App, monkeypatch: pytest.MonkeyP
     assert app.reports(1) == [2]
 
 
-def test_restart_stops_the_only_worker_first(app: App) -> None:
-    app.write(1, DATABASE)
-    app.running = app.cluster.start("run", str(app.file), "--workers", "1")
-    assert app.reports(1) == [1]
-    app.write(2, DATABASE)
-    assert app.restart() == ""
-    assert app.reports(1) == [2]
+def test_worker_that_holds_the_lock_outlasts_a_failed_restart_but_not_a_hang(app: App) -> None:
+    app.write(top=DATABASE)
+    hanging = "    @palm.function(timeout=0.1)\n    def hang(self, message): time.sleep(1000)\n\n    def relay("
+    app.file.write_text(app.file.read_text().replace("    def relay(", hanging))
+    app.running = app.cluster.start("run", str(app.file), "--workers", "1", "--drain", "1")
+    [first] = app.workers(1)
+    assert app.restart() and app.workers(1) == [first]
+    with pytest.raises(HandlerFailed):
+        app.client.call("app.hang", b"")
+    app.running.wait_for("serves at", 2)
+    assert app.workers(1) != [first]
 
 
 def test_supervisor_below_another_stays_connected_to_it(app: App) -> None:
