@@ -53,8 +53,10 @@ def encode_details(details: object) -> str:
 
 def decode_details(text: str) -> Any:
     """Decode details from another process, where "" means None. Raises ValueError as `encode_details` does."""
+    if text in ("", "null"):
+        return None
     try:
-        details = json.loads(text or "null")
+        details = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ValueError(f"details must be a JSON value ({error})") from None
     encode_details(details)

@@ -43,6 +43,8 @@ def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...]) 
 
 def details_as_json(details: object) -> str:
     """Return the JSON for a function's details. Raises ValueError if they have none, or are past a limit."""
+    if details is None:  # the usual case, which is checked several times for each failure
+        return encode_details(None)
     # Plain values are not converted, because `json` accepts some that a result may not hold, such as the key None.
     try:
         json.dumps(details)
