@@ -82,6 +82,10 @@ class Hotel(palm.RegisteredServer):
         self._misbehave(int(stay["nights"]))
         return stay | {"origin": self._origin()}
 
+    def job_of(self, stay: PlainStay) -> str:
+        assert palm.log_fields()["job"] == f"{self.message.client}/{self.message.job}"
+        return f"{self.message.job} {self.message.sequence}"
+
     def text(self, stay: Stay) -> str:
         return f"{self._bill(stay)}"
 

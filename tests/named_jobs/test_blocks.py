@@ -256,6 +256,17 @@ def test_monitoring_counts_rows(sim, in_blocks, function):
     assert not re.search(r"\b_shipped", repr(seen)) and in_blocks
 
 
+def test_job_number_and_sequence_identify_a_message_among_those_of_its_client(sim, in_blocks, monkeypatch):
+    monkeypatch.setattr(raw_csv, "MAX_ROWS", 200)
+    sim.serve(Hotel, name="hotel", instances=2, service_s=0)
+    client, source = sim.client(), write_stays(sim)
+
+    seen = [one.results[0].split() for name in "ab" for one in client.run(name, source, "hotel.job_of").outcomes()]
+
+    assert len(set(map(tuple, seen))) == 2 * ROWS and len(in_blocks) > ROWS / 2
+    assert len({job for job, _ in seen}) <= 6
+
+
 def test_large_results_are_divided_among_answers_without_repeating_a_call(sim, in_blocks, monkeypatch):
     monkeypatch.setattr(answers, "FULL_ANSWER_BYTES", 1 << 20)
     sizes, on_answer = [], dispatcher.Dispatcher.on_answer

@@ -360,7 +360,7 @@ class Envelope:
     @property
     def job(self) -> int:
         """The job's number, which is unique per client."""
-        return self._work.batch.header.job.number
+        return self._work.batch.header.client_job_number
 
     @property
     def sequence(self) -> int:

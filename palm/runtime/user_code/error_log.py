@@ -116,7 +116,7 @@ def _describe_current_message(is_reducing: bool) -> tuple[str, dict[str, object]
     if work is None:
         return "", {}
     header, sequence = work.batch.header, int(work.batch.sequences[work.index])
-    job = f"{header.job.client}/{header.job.number}"
+    job = f"{header.job.client}/{header.client_job_number}"
     trace = Envelope(work, work.index).trace.hex()
     if header.form == PayloadForm.TABLES:
         is_finish = work.batch.payloads[work.index][: len(FINISH)] == FINISH

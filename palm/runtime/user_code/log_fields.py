@@ -26,10 +26,10 @@ def log_fields() -> dict[str, str]:
     work = CURRENT.get()
     if work is None or len(work.together) > 1:
         return {}
-    job = work.batch.header.job
+    header = work.batch.header
     fields = {
         "task": task_id_of(work.batch, work.index),
-        "job": f"{job.client}/{job.number}",
+        "job": f"{header.job.client}/{header.client_job_number}",
         "trace": metadata_of(work.batch, work.index).trace.hex(),
     }
     return {name: value for name, value in fields.items() if value}

@@ -10,6 +10,7 @@ Everything here runs on the event loop, except for the work that it gives to the
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from dataclasses import replace
 from functools import partial
 from typing import Any, Callable
 
@@ -65,6 +66,7 @@ class BlockQueue:
         # The rows of a lost request go singly. They may have run elsewhere, and one of them may crash its worker.
         if block is None and request.block is not None and not batch.deaths and message.attempt(0) == 1:
             header = local_header(self.worker.instance, batch.header, [request.block.function], self.worker.numbers)
+            header = replace(header, carrier_number=batch.header.job.number)
             if batch.header.target.function != SHIPPED or not can_run_blocks(self.worker, header):
                 self.send(message, BlockAnswer(is_slow=True))
                 return
