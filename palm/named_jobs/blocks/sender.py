@@ -30,8 +30,10 @@ from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
 
-BLOCKS_PER_WORKER = 2
-"""A worker runs one block while the answer about the other travels."""
+BLOCKS_PER_WORKER = 4
+"""A worker runs one block while the answers about the others travel. An answer leads to the next request through three
+of the client's threads, each of which may wait 5 ms for the GIL, so that can take several turns.
+"""
 
 MAX_BLOCKS_PER_WORKER = 16
 """The limit that includes the blocks which only wait for a few slow rows or retries."""

@@ -31,9 +31,12 @@ These take no simulated time.
 MAX_SLOW_TURNS = 16
 """How many turns in a row must be slow before the job is. A busy machine often delays a few."""
 
+LONG_TURN_NS = 4 * TURN_NS
+"""A busy machine makes many turns somewhat longer, but few as long as this."""
+
 MAX_EXCESS_NS = 500_000_000
-"""How far a plain function may fall behind `MAX_ROW_NS` a row. It takes more than one delay, because a longer delay
-ends its turn in another way (see `OVERDUE_NS`).
+"""How far long turns may put a plain function behind `MAX_ROW_NS` a row. It takes more than one, because a longer
+delay ends its turn in another way (see `OVERDUE_NS`).
 """
 
 
@@ -79,7 +82,7 @@ class BlockJob:
         self._max_row_ns = MAX_ROW_NS + SCHEDULER_ROW_NS * has_overhead
         self._slow_turns = 0
         self._excess_ns = 0
-        """The time that turns have taken beyond their limit, less the time that later ones have saved."""
+        """The time that long turns have taken beyond their limit, less the time that later ones have saved."""
 
     def is_cancelled(self) -> bool:
         return self.is_block_closed()
@@ -91,8 +94,11 @@ class BlockJob:
         excess_ns = took_ns // batch - limit_ns
         if self._capacity.is_plain:
             # Only the last row can have overrun the turn. A busy machine may be to blame, unless it happens often.
-            self._excess_ns = min(max(self._excess_ns + excess_ns, 0), MAX_EXCESS_NS)
-            took_ns = min(took_ns, TURN_NS)
+            is_long, took_ns = took_ns >= LONG_TURN_NS, min(took_ns, TURN_NS)
+            if not is_long:
+                excess_ns = took_ns // batch - limit_ns
+            if is_long or excess_ns < 0:
+                self._excess_ns = min(max(self._excess_ns + excess_ns, 0), MAX_EXCESS_NS)
         self._slow_turns = 0 if took_ns // batch < limit_ns else self._slow_turns + 1
         if excess_ns < 0:
             return False
