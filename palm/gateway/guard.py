@@ -55,8 +55,7 @@ class Guard:
             return error_response(403, f"the request {sign}, but {NEEDS_TOKEN}")
         headers = request.headers
         host = headers.get(hdrs.HOST, "")
-        is_probe_through_proxy = request.path in _PROBE_PATHS and _without_default_port(host) in self._public_hosts
-        if host != self._accepted_host and not is_probe_through_proxy:
+        if host != self._accepted_host:
             if (rejection := self._check_host(host)) is not None:
                 return rejection
             self._accepted_host = host

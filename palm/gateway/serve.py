@@ -66,6 +66,10 @@ class ListenSettings:
         for url in self.public_urls:
             if not re.fullmatch(r"https?://([\w.-]+|\[[\da-fA-F:.]+\])(:\d+)?(/.*)?", url):
                 raise BadRequest(f"--public-url {url!r} is not a URL such as https://palm.example.com")
+        # Such a gateway would pass its health checks, and refuse every request of the proxy.
+        if (self.public_urls or self.behind_proxy) and not self.token_files:
+            option = "--public-url" if self.public_urls else "--behind-proxy"
+            raise BadRequest(f"{option} is for a gateway behind a proxy, which requires a token: add --token-file")
         if self.grpc_services and self.grpc_port is None:
             raise BadRequest("--grpc-service requires --grpc-port")
         if self.tls_key and not self.tls_cert:

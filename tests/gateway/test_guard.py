@@ -64,7 +64,7 @@ def test_cross_origin_requests_are_rejected(served: Served, headers: dict[str, s
 @in_loop
 async def test_gateway_without_a_token_refuses_forwarded_requests(served: Served) -> None:
     """The refusal says to set a token, over HTTP, WebSocket and gRPC. A load balancer's probes still pass."""
-    opened = gateway(served.cluster, "--grpc-port", "0", "--behind-proxy", "--public-url", "https://palm.example")
+    opened = gateway(served.cluster, "--grpc-port", "0")
     routes = [("POST", "/call/letters.echo"), ("POST", "/tasks/cancel?state=waiting")]
     routes += [("GET", path) for path in ("/", "/task?id=a", "/stream", "/metrics", "/nowhere")]
     async with ClientSession() as http, ClientSession(version=HttpVersion10) as old_http, stub(opened) as rpc:
@@ -72,7 +72,7 @@ async def test_gateway_without_a_token_refuses_forwarded_requests(served: Served
         for (session, headers), (method, path) in product([*senders, (http, {"Host": "palm.example"})], routes):
             async with session.request(method, opened.url + path, headers=headers) as response:
                 assert response.status == 403 and "--token-file" in await response.text(), (headers, path)
-        for session, headers in [*senders, (http, {"Host": "palm.example"})]:
+        for session, headers in senders:
             async with session.get(f"{opened.url}/healthz", headers=headers) as response:
                 assert response.status == 200
         for name in PROXY_HEADERS:
@@ -142,6 +142,8 @@ def test_token_file_may_have_any_common_encoding(encoding: str, tmp_path: Path) 
         (["--token-file", "nowhere"], "nowhere"),
         (["--token-file", "/dev/null"], "does not contain a token"),
         (["--public-url", "palm.example"], "is not a URL"),
+        (["--public-url", "https://palm.example"], "requires a token"),
+        (["--behind-proxy"], "requires a token"),
         (["--tls-key", "key.pem"], "--tls-cert"),
         (["--tls-cert", "/dev/null"], "cannot be used"),
     ],
