@@ -150,7 +150,8 @@ def compile_checks(
     """Return the function `generated` that a template defines, with `scope` as its globals.
 
     Besides `parts`, the template can use `{extractions}`, which are statements that `read` each field, `{checks}`,
-    which is true if the values are valid and exact, and `{values}`, which lists them.
+    which is true if the values are valid and exact, `{values}`, which lists them, and `{release}`, a statement that
+    drops the references to them.
 
     Pass `max_bytes` to keep the values instead of encoding them. The checks then ensure that they can be encoded later
     within that size, and lists are copied.
@@ -176,6 +177,7 @@ def compile_checks(
         extractions="\n".join(extractions) or "pass",
         checks=_conjunction(checks or ["False"]),
         values=", ".join(values) or "None",
+        release=" = ".join([*(f"field_{index}" for index in range(len(record_fields))), "None"]),
         **parts,
     )
     exec(source, scope)

@@ -74,6 +74,12 @@ class Recorder(palm.RegisteredServer):
         yield Samples([])
         yield from map(with_source, views(request.count))
 
+    def returned(self, request: Request) -> Samples:
+        buffer = vars(self).setdefault("buffer", bytearray())
+        buffer.append(len(buffer))
+        view = numpy.frombuffer(buffer, "uint8")
+        return Samples(view) if request.count else with_source(view)
+
 
 def with_source(array: numpy.ndarray) -> Samples:
     samples = Samples(array.tolist())
@@ -108,3 +114,14 @@ def test_generator_of_a_direct_job_can_resize_its_buffer(sim, monkeypatch, funct
 
     assert list(run.failures()) == []
     assert [row["values"] for row in rows_in(sim.folder / "out")] == [[], [0], [0, 1], [0, 1, 2]]
+
+
+def test_function_of_a_direct_job_can_resize_the_buffer_of_its_last_result(sim, monkeypatch):
+    monkeypatch.setattr(FlatFunction, "wrap_method", lambda self, wrap: None)  # as on a real worker
+    sim.serve(Recorder, allow_files=[sim.folder])
+    (sim.folder / "in.csv").write_text("count\n0\n1\n0\n1\n")
+    into = Files(sim.folder / "out/{id}.jsonl")
+
+    sim.client().run("job", Files(sim.folder / "in.csv"), "recorder.returned", into=into, direct=True)
+
+    assert [row["values"] for row in rows_in(sim.folder / "out")] == [[0], [0, 1], [0, 1, 2], [0, 1, 2, 3]]

@@ -90,11 +90,13 @@ def generated(rows, work, invocation, cells, outcomes):
                 except {missing}:  # a field has been deleted
                     pass
             if outcome is None:
+                {release}
                 kept, outcome = context.run(finish, invocation, index, record)
             is_interruptible = False
         except BaseException as error:  # as in `Runner.run_each`
             is_interruptible = False
             kept, outcome = (), context.run(error_outcome, invocation, index, work.tries, error)
+        record = state = None  # they may refer to a buffer that the next call resizes
         work.returned_index = index
         cells += kept
         outcomes.append(outcome)
@@ -123,6 +125,7 @@ def generated(invocation, index, value):
         # A row's results are either all kept or all encoded, so that they stay in order.
         results = encode_rest(cells, record, value)
         record = state = None
+        {release}
         return (), result_outcome(invocation, index, results)
     return cells, FLAT * (len(cells) // width)
 """
