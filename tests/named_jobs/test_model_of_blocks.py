@@ -197,8 +197,15 @@ def test_blocks_equal_single_rows(function, seed):
     compare(function, seed, with_faults=False)
 
 
-@pytest.mark.reaches("a fault", "results", "raw rows", "tables")
+@pytest.mark.reaches("a fault", "results", "raw rows")
 @pytest.mark.parametrize("function", sampled(FUNCTIONS, ["plain", "arguments"]))
 @random_examples(6)
 def test_blocks_equal_single_rows_under_faults(function, seed):
     compare(function, seed, with_faults=True)
+
+
+@pytest.mark.reaches("a fault", "tables")
+def test_workers_tables_equal_single_rows_under_faults():
+    """Only one random example in five writes a worker's table, so these seeds are chosen."""
+    for seed in 3, 5, 13:
+        compare("plain", seed, with_faults=True)
