@@ -289,7 +289,7 @@ def test_faults_that_a_later_run_does_not_reach_are_not_counted(capsys: pytest.C
         explore(pairs=False, faults=["pause"])(test)()
     tried, points = map(int, re.findall(r"covered (\d+) of (\d+)", capsys.readouterr().out)[0])
     assert "a run differed before its fault" in str(caught[0].message) and "got no fault" in str(caught[1].message)
-    assert tried <= points - 2  # before and after the write to the store
+    assert tried < points and "2 of 3 source lines" in str(caught[1].message)
 
 
 def test_wrong_options_are_refused() -> None:
