@@ -19,7 +19,7 @@ from bench.harness.release import released_tree
 from bench.harness.table import RELEASE
 
 SHARE_OF_RELEASE = 1.1
-"""It allows for noise."""
+"""The multiple of the previous release's time that counts as no slower, given the noise of a measurement."""
 MAX_FAILED_ROW_MS = 0.2
 MAX_MEMORY_GROWTH = 1.2
 

@@ -11,7 +11,7 @@ from palm.wire.secure_record import SeenState
 
 
 class Lineage:
-    """What one process knows of its predecessors, its own instance and its children, and hands to each new child."""
+    """The state that a process collects from its predecessors, instance and children, and passes to new children."""
 
     def __init__(self, inherited: Inheritance = Inheritance()) -> None:
         self.security = inherited.security

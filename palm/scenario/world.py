@@ -225,7 +225,7 @@ class ServerBlock:
     `run_server`.
     """
     memory: Annotated[str, FieldKey("memory", one_of("a kind of memory", ["volatile", "durable", "only"]))] = "volatile"
-    """Where the store is kept: as by default, as with `palm run --db`, or as with `palm run --memory-only`."""
+    """The store's persistence: the default, that of `palm run --db`, or that of `palm run --memory-only`."""
     service: Annotated[Distribution, FieldKey("service", DELAY)] = ZERO
     """The simulated time that the server takes to handle each message. Computation in user code takes no simulated time
     by itself. Any time that user code spends sleeping or calling other servers counts towards the handling time.

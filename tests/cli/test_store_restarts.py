@@ -1,4 +1,4 @@
-"""What becomes of a store when real processes stop and start again, with and without `--db`."""
+"""Tests of a store across restarts of real processes, with and without `--db`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an outsider without an etcd account can do to a cluster in each security state, using an ordinary client."""
+"""Tests of an ordinary client without an etcd account against a cluster in each security state."""
 
 from __future__ import annotations
 

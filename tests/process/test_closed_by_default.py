@@ -104,7 +104,7 @@ def test_connected_client_follows_an_advertised_port_through_each_switch() -> No
 def test_workers_stay_secure_after_the_registry_has_lost_its_data(
     supervisor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They can still use their own store, which needs a role."""
+    """The new workers can still use their own store, which needs a role."""
     if supervisor == "preload" and sys.platform != "linux":
         pytest.skip("--preload needs Linux")
     monkeypatch.chdir(tmp_path)

@@ -103,7 +103,7 @@ class BlockQueue:
         self._begin_turn()
 
     def end_turn(self, block: _Block) -> None:
-        """Take a block's turn away, or its place in the queue."""
+        """End a block's turn, or remove the block from the queue."""
         if block is self._has_turn:
             self._has_turn = None
             self.worker.instance.host.call_soon(self._begin_turn)  # after its answer has been sent
