@@ -472,6 +472,22 @@ CONDITIONS_AND_CHECKPOINTS: Migration = (
     ),
 )
 
+TENANT_LIMITS: Migration = (
+    "ALTER TABLE palm_dispatchers ADD COLUMN limits TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN key_rate DOUBLE PRECISION",
+    "ALTER TABLE palm_tasks ADD COLUMN paced_until DOUBLE PRECISION",
+    "ALTER TABLE palm_tasks ADD COLUMN is_unordered INTEGER NOT NULL DEFAULT 0",
+    """CREATE TABLE palm_key_rates (
+        namespace TEXT NOT NULL,
+        target TEXT NOT NULL,
+        key TEXT NOT NULL,
+        started_at DOUBLE PRECISION NOT NULL,
+        expires_at DOUBLE PRECISION NOT NULL,
+        PRIMARY KEY (namespace, target, key)
+    )""",
+    {"postgresql": [_grant_like_tasks("palm_key_rates")]},
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
 ADDITIONS: Sequence[Migration] = (
     TASK_OPTIONS,
@@ -481,6 +497,7 @@ ADDITIONS: Sequence[Migration] = (
     UNIQUE_LIMIT_PROGRESS,
     TASK_RATES,
     CONDITIONS_AND_CHECKPOINTS,
+    TENANT_LIMITS,
 )
 
 _SERIAL_KEY = {

@@ -22,6 +22,7 @@ from palm.messaging.payloads import encoded_payload
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect
+from palm.runtime.user_code.declarations.options import per_second
 from palm.tasks.enqueuers import Enqueuers, current_enqueuers
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
@@ -81,6 +82,8 @@ class TaskOptions(TypedDict, total=False):
     expires: Duration | datetime | None
     key: TaskId | None
     limit: int | None
+    key_rate: str | None
+    ordered: bool
     unique: TaskId | None
     after: After | None
     when: When
@@ -118,6 +121,9 @@ class EnqueueOptions(NamedTuple):
     when: When = "done"
     enqueuers: Enqueuers | None = None
     """The tasks that are making the request. None means that PALM has chosen the ids, so they need no check."""
+    key_rate: float | None = None
+    """Starts per second."""
+    is_ordered: bool = True
 
     @property
     def can_absorb(self) -> bool:
@@ -181,6 +187,7 @@ class EnqueueOptions(NamedTuple):
             else:
                 columns |= {"when_ids": self.after_ids, "run_when": self.when}
             columns |= {"is_blocked": 1, "is_watched": int(self.key is not None), "key_limit": self.limit}
+            columns |= {"key_rate": self.key_rate, "is_unordered": None if self.is_ordered else 1}
             columns["needs_check"] = None if flags_first else 1
             columns = {name: value for name, value in columns.items() if value is not None}
         else:
@@ -281,6 +288,8 @@ def request_for(
     expires: Duration | datetime | None = None,
     key: TaskId | None = None,
     limit: int | None = None,
+    key_rate: str | None = None,
+    ordered: bool = True,
     unique: TaskId | None = None,
     after: After | None = None,
     when: When = "done",
@@ -297,6 +306,12 @@ def request_for(
         raise BadRequest(f"expires is {expires!r:.80}; it must not be negative")
     if limit is not None and key is None:
         raise BadRequest("limit needs a key, because it is the number of tasks with that key that may run at once")
+    if key_rate is not None and key is None:
+        raise BadRequest("key_rate needs a key, because it is the rate at which tasks with that key may start")
+    if not isinstance(ordered, bool):
+        raise BadRequest(f"ordered is {ordered!r:.80}; it must be True or False")
+    if not ordered and key is None:
+        raise BadRequest("ordered=False needs a key, because only tasks with the same key wait for each other")
     after_ids = None if after is None else _after_ids(after)
     if check_when(when) != "done" and after_ids is None:
         raise BadRequest(f"when={when!r} needs after=, with at least one task whose outcome it refers to")
@@ -317,6 +332,8 @@ def request_for(
         None if unique is None else check_id(unique, "unique value"),
         when,
         current_enqueuers(),
+        None if key_rate is None else per_second("key_rate", key_rate),
+        ordered,
     )
 
 

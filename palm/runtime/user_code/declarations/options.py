@@ -445,11 +445,15 @@ def _check_prefetch(name: str, prefetch: object, at_most_once: bool, live: bool)
 
 
 def calls_per_second(name: str, rate: object) -> float:
+    return per_second(f"function {name!r}: rate", rate)
+
+
+def per_second(option: str, rate: object) -> float:
+    """Convert a rate such as `"600/min"`. Raises BadRequest, whose message begins with `option`."""
     match = _RATE.fullmatch(rate) if isinstance(rate, str) else None
     if match is None or match[2] not in _SECONDS_IN or not float(match[1]):
         raise BadRequest(
-            f'function {name!r}: rate is {rate!r}; it must be a number above 0 and a unit, as in "50/s", "600/min" or '
-            '"1000/h"'
+            f'{option} is {rate!r:.80}; it must be a number above 0 and a unit, as in "50/s", "600/min" or "1000/h"'
         )
     return float(match[1]) / _SECONDS_IN[match[2]]
 
