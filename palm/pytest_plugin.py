@@ -269,9 +269,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     result = yield
     if not _is_explored(item):
         for simulation in item.stash.get(_SIMULATIONS, ()):
-            simulation.finish_requests()
+            simulation._finish_requests()
             is_fixture = simulation is getattr(item, "funcargs", {}).get("sim")
-            simulation.refuse_real_services("sim.allow_blind = {}" if is_fixture else "allow_blind={}")
+            simulation._refuse_real_services("sim.allow_blind = {}" if is_fixture else "allow_blind={}")
     return result
 
 

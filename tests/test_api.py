@@ -117,3 +117,8 @@ def test_job_exposes_only_its_documented_members() -> None:
         "ledger",
         "wait",
     ]
+
+
+def test_simulation_exposes_only_its_documented_methods() -> None:
+    methods = {name for name, value in vars(Simulation).items() if hasattr(value, "__get__") and name[0] != "_"}
+    assert methods == {name for name, _ in api.members(Simulation)}

@@ -56,9 +56,9 @@ class _Simulation(Protocol):
     recording: Recording
     is_settled: Callable[[], bool]
 
-    def settle(self) -> None: ...
+    def _settle(self) -> None: ...
 
-    def let_servers_start(self) -> None: ...
+    def _let_servers_start(self) -> None: ...
 
 
 class ClientProcess(SimWorld):
@@ -113,7 +113,7 @@ class ClientProcess(SimWorld):
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
         self._check_loop()
-        self.sim.let_servers_start()
+        self.sim._let_servers_start()
         super().begin(ready)
         if self.sim.timeline.call_log is not None:
             self.sim.timeline.call_log.clients.add(self.sim.cluster.engines[self.name].node.peer)
@@ -213,7 +213,7 @@ class _SettlingSignal:
         if process.kills != kills:
             raise process.killed_error()
         if is_set:
-            process.sim.settle()
+            process.sim._settle()
         return is_set
 
 
@@ -272,7 +272,7 @@ class RecordedClient(Client):
             with self.process.recording_call(route, payload, options):
                 return super().call(route, payload, **options)
         except PalmError:
-            self.process.sim.settle()  # the call may still take effect after a timeout
+            self.process.sim._settle()  # the call may still take effect after a timeout
             raise
 
     def run(self, name: str, source: Any, route: Any, **options: Any) -> Run:

@@ -39,7 +39,7 @@ def models(load_s: float, seed: int = 1):
             return self.model_of.cache_info().misses - before
 
     with simulate(Models, name="models", instances=INSTANCES, seed=seed) as sim:
-        sim.let_servers_start()
+        sim._let_servers_start()
         client, keys, number = sim.client(), defaultdict(list), 0
         while len(keys) < INSTANCES or min(map(len, keys.values())) < KEYS_EACH:
             key, number = f"tenant-{number}", number + 1

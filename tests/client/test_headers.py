@@ -129,7 +129,7 @@ def test_redelivered_and_returned_messages_keep_their_headers(seed: int) -> None
         sim.serve(Parallel, name="parallel", instances=3, service_s=0.02)
         sim.serve(Zip, name="zip", instances=2)
         client, route = sim.async_client(), ["plain.stamp", "parallel.stamp", "plain.twice", "zip.stamp"]
-        sim.let_servers_start()
+        sim._let_servers_start()
         sim.at(sim.now + 0.2, partial(sim.crash, f"parallel[{seed % 3}]"))
         sim.at(sim.now + 0.3, partial(sim.drain, "plain[0]"))
         sim.at(sim.now + 0.4, partial(sim.crash, "plain[1]"))

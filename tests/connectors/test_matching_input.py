@@ -200,7 +200,7 @@ def test_refused_job_continues_once_the_function_has_the_new_field(jobs, sim):
     with pytest.raises(ConnectorError, match="To accept"):
         jobs.run(name="sales")
     sim.upgrade("shop", RebatedShop)
-    sim.settle()
+    sim._settle()
     assert jobs.column("discount", name="sales") == [2, 3]
 
 

@@ -211,7 +211,7 @@ def times_of(action, then_s: float) -> dict[str, list[int]]:
     EVENTS.clear()
     with simulate(Front, name="front", instances=1, seed=1) as sim:
         sim.serve(Back, name="back")
-        sim.let_servers_start()
+        sim._let_servers_start()
         client = sim.async_client()
 
         async def main() -> float:

@@ -78,7 +78,7 @@ def calls_under_faults(seed: int) -> tuple[object, ...]:
     outcomes: list[object] = []
     with simulate(Work, name="work", instances=choices.choice([1, 2, 5]), seed=seed) as sim:
         sim.serve(Work, name="other")
-        sim.let_servers_start()
+        sim._let_servers_start()
         victim = "work[0]"
         faults = [
             lambda: sim.crash(victim),

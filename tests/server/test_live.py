@@ -606,7 +606,7 @@ def test_function_that_does_not_yield_is_refused() -> None:
 
 def test_start_warns_only_of_a_generator_on_the_main_thread(log: Log, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING), simulate(feed_server(log), seed=1) as sim:
-        sim.let_servers_start()
+        sim._let_servers_start()
 
     [warning] = [record.getMessage() for record in caplog.records if "main thread" in record.getMessage()]
     assert warning.startswith("function 'count' has live=True and no concurrency")

@@ -21,7 +21,7 @@ def test_string_stays_a_string_whether_the_client_lists_or_watches(count: int, k
     function = f"look_up_customer_by_{count - 1:04}"
     with simulate(server_with(count, kind), name="api", instances=1, seed=1) as sim:
         client = sim.client()
-        sim.let_servers_start()
+        sim._let_servers_start()
         assert client.call(f"api.{function}", "123", returns=str) == "str"
         early = client.map(["123"], f"later.{function}", returns=str)
         sim.run(1)

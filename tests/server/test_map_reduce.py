@@ -543,7 +543,7 @@ def spans(monkeypatch):
 def test_tables_cover_long_spans_and_all_workers_stay_busy(spans):
     with Simulation() as sim:
         sim.serve(Words, name="words", instances=3, service_s=0.005)
-        sim.let_servers_start()
+        sim._let_servers_start()
         began = sim.now
         results = sim.client().map([b"a" + b" " * 5_000] * 1000, "words.add", returns=tuple[bytes, int])
         assert list(results) == [(b"a", 1000)]
@@ -660,7 +660,7 @@ class Sleeper(Words):
 def test_slow_messages_in_one_span_are_shared_among_the_workers():
     with Simulation() as sim:
         sim.serve(Sleeper, name="sleeper", instances=3)
-        sim.let_servers_start()
+        sim._let_servers_start()
         began, payloads = sim.now, [b"fast"] * 100 + [b"slow"] * 40 + [b"fast"] * 400
         assert dict(sim.client().map(payloads, "sleeper.add", returns=tuple[bytes, int])) == Counter(payloads)
         assert sim.now - began < 25

@@ -132,7 +132,7 @@ def cancel_after_a_while(route: str, payload: object, *, as_job: bool = False, *
     with simulate(Outer, name="outer", instances=1, seed=1) as sim:
         sim.serve(Leaf, name="leaf", instances=1)
         sim.serve(Inner, name="inner", instances=2)
-        sim.let_servers_start()
+        sim._let_servers_start()
         sim.complete(main())
 
 
@@ -277,7 +277,7 @@ def test_cancellation_reaches_the_calls_of_every_kind_of_method(kind, method, pr
     with simulate(stage, name="stage", instances=instances, seed=1) as sim:
         sim.serve(Leaf, name="leaf", instances=1)
         sim.serve(Splitter, name="split", instances=1)
-        sim.let_servers_start()
+        sim._let_servers_start()
         sim.complete(main())
     assert events() == ["deep started", "cancel", "deep cancelled", "cleaned up"]
     assert SEEN[2][1] - SEEN[1][1] < 0.5 and " raised " not in caplog.text
@@ -311,7 +311,7 @@ def test_client_that_returns_gets_no_result_of_an_interrupted_function(kind, slo
             sim.serve(Splitter, name="split", instances=1)
             route.insert(0, "split.of")
         client = sim.client(timeout=200)
-        sim.let_servers_start()
+        sim._let_servers_start()
         returns_at = time.time() + 65
         sim.at(sim.now + 1.5, lambda: sim.cut("client <-> *", 63.5))
         assert sorted(client.map(["a", "b", "c!"], route, returns=str)) == expected
@@ -434,6 +434,6 @@ def test_one_caller_leaving_does_not_fail_the_others_in_its_batch(function: str,
 
     with simulate(Model, name="model", instances=1, seed=1) as sim:
         sim.serve(Leaf, name="leaf", instances=1)
-        sim.let_servers_start()
+        sim._let_servers_start()
         assert sim.complete(main()) == [0, None, 2, 3]
         assert "load cancelled" not in events()

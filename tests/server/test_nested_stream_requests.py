@@ -79,7 +79,7 @@ def leave(function: str, pause_s: float) -> list[str]:
     with simulate(Front, name="front", instances=1, seed=1) as sim:
         sim.serve(Middle, name="middle")
         sim.serve(Leaf, name="leaf")
-        sim.let_servers_start()
+        sim._let_servers_start()
         with pytest.raises(palm.WaitTimeout):
             sim.client().call("front.calls", (function, pause_s), timeout=2)
         sim.run(3 + 20 * pause_s)

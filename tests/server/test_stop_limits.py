@@ -242,7 +242,7 @@ def test_task_is_shared_if_asyncio_has_other_internals(monkeypatch) -> None:
     TIMES.clear()
     with simulate(Gathers, name="front", instances=1, seed=1) as sim:
         sim.serve(Back, name="back")
-        sim.let_servers_start()
+        sim._let_servers_start()
         with pytest.raises(palm.WaitTimeout):
             sim.client().call("front.calls", ("back.polls", 3), timeout=1)
         sim.run(3)
@@ -264,7 +264,7 @@ def test_stopped_function_is_not_counted_as_failed(kind: type, at_most_once: boo
     TIMES.clear()
     with simulate(Desk, name="desk", instances=1, seed=1) as sim:
         sim.serve(Index, name="index", instances=2)
-        sim.let_servers_start()
+        sim._let_servers_start()
         with pytest.raises(palm.WaitTimeout):
             sim.client().call("desk.search", 5, timeout=1)
         sim.run(1)

@@ -222,7 +222,7 @@ def leave(function: str, payload: object, *, then_s: float = 7, **limits: float)
         sim.serve(Back, name="leaf")
         if payload == "parts.polls":
             sim.serve(Parts, name="parts", instances=2)
-        sim.let_servers_start()
+        sim._let_servers_start()
         with pytest.raises(palm.WaitTimeout if "timeout" in limits or not limits else DeadlineExpired):
             sim.client().call(f"front.{function}", payload, **limits or {"timeout": 1})
         sim.run(then_s)
@@ -286,7 +286,7 @@ def test_timeout_is_passed_on_although_the_caller_notices_it_late(route: str) ->
         sim.serve(Front, name="middle")
         sim.serve(Back, name="back")
         sim.serve(Back, name="leaf")
-        sim.let_servers_start()
+        sim._let_servers_start()
         sim.client().call("front.is_late", route, returns=None | str)
         sim.run(3)
     assert EVENTS == ["whole", "JobCancelled"]

@@ -31,7 +31,7 @@ def test_last_instance_keeps_its_store_for_running_functions(
 ) -> None:
     DEBITS.clear()
     with simulate(Accounts, name="accounts", instances=1, seed=1) as sim:
-        sim.let_servers_start()
+        sim._let_servers_start()
         results = sim.client().map([debits_first], "accounts.transfer")
         sim.run(1)
         if caller_leaves:
@@ -63,7 +63,7 @@ def test_stopping_all_instances_lets_every_function_finish(seed: int) -> None:
             credited.append(time.monotonic())
 
     with simulate(Bank, name="bank", instances=count, seed=seed, durable=rng.random() < 0.5) as sim:
-        sim.let_servers_start()
+        sim._let_servers_start()
         client, durations = sim.client(), [rng.choice([2, 3, 4]) for _ in range(rng.randint(1, max(1, count - 1)))]
         began = time.monotonic()
         if are_tasks:
@@ -110,7 +110,7 @@ def test_leader_that_keeps_the_store_does_not_run_the_remaining_parts(count: int
             return b""
 
     with simulate(Payroll, name="payroll", instances=count, seed=1) as sim:
-        sim.let_servers_start()
+        sim._let_servers_start()
         results = sim.client().map([b""], "payroll.pay")
         sim.run(1)
         instances = [sim.instance(f"payroll[{index}]") for index in range(count)]
@@ -125,7 +125,7 @@ def test_leader_that_keeps_the_store_does_not_run_the_remaining_parts(count: int
 def test_short_registry_outage_at_the_start_of_a_drain_does_not_end_the_store() -> None:
     DEBITS.clear()
     with simulate(Accounts, name="accounts", instances=1, seed=1) as sim:
-        sim.let_servers_start()
+        sim._let_servers_start()
         results = sim.client().map([True], "accounts.transfer")
         sim.run(0.3)
         sim.registry_down(1.2)

@@ -171,7 +171,7 @@ def test_connecting_waits_for_the_heal_or_the_timeout_of_the_library(library):
     name, write, timeout_error = LIBRARIES[library]
     with Simulation(seed=1) as sim:
         count_writes = declare(sim, name)
-        assert sim.services.names == [name]
+        assert sim._services.names == [name]
         patient, hasty = start(sim, later(write, 60), "patient"), start(sim, later(write, 3), "hasty")
         start(sim, later(write, 3), "spared")
         cuts = [sim.cut(f"{host}[0] <-> {name}") for host in ("patient", "hasty")]

@@ -176,7 +176,7 @@ def start_servers(sim: Simulation) -> None:
     sim.cluster.start_dispatcher = lambda instance, context: instance.name == "bare" or start(instance, context)
     for name in SERVERS:
         sim.serve(type(name, (Scripted,), {"place": name}), name=name)
-    sim.let_servers_start()
+    sim._let_servers_start()
 
 
 def check_task(sim: Simulation, client: palm.Client, rng: Random, id: str) -> None:

@@ -66,7 +66,7 @@ class Example:
         self.fired: dict[str, Settings] = {}
         self.is_up = True
         sim.serve(Clock, name="clock")
-        sim.let_servers_start()
+        sim._let_servers_start()
         self.wait(1)
 
     @property

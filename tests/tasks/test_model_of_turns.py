@@ -61,7 +61,7 @@ class Turns:
         GATES.clear()
         sim.serve(Gated, name="gated", instances=rng.randint(1, 2))
         self.client = sim.client()
-        sim.let_servers_start()
+        sim._let_servers_start()
         self.client.enqueue("gated.run", 0, id="first")
         sim.run(3)  # until the dispatchers have started
         self.tasks.append(Task("first", None, 1, [], None))

@@ -40,13 +40,13 @@ def read_data(
     sim: Simulation, inspector: Inspector, files: Iterable[Path], parse_row: Callable[[bytes], Any]
 ) -> list[Fact]:
     """Return the state without the tasks. `parse_row` receives the JSON of each row in PostgreSQL."""
-    rows = _postgres(inspector, parse_row) if sim.services.postgres_url else ()
+    rows = _postgres(inspector, parse_row) if sim._services.postgres_url else ()
     return [*_files(sim, files), *rows, *_redis(sim), *_store(sim), *_http(sim), *_mail(sim)]
 
 
 def offset_sequences(sim: Simulation, inspector: Inspector, first: int) -> None:
     """Make PostgreSQL's generated keys large, so that they can be told from other numbers and be masked."""
-    if sim.services.postgres_url:
+    if sim._services.postgres_url:
         inspector.query_postgres(
             f"SELECT setval(seqrelid, {first} + 1000 * row_number() OVER (ORDER BY seqrelid::regclass::text)) "
             "FROM pg_sequence WHERE seqmax >= 2147483647 AND seqrelid::regclass::text NOT LIKE 'palm\\_%'"
@@ -126,7 +126,7 @@ def _postgres(inspector: Inspector, parse_row: Callable[[bytes], Any]) -> Iterat
 
 
 def _redis(sim: Simulation) -> Iterator[Fact]:
-    for server in sim.services.redis.values():
+    for server in sim._services.redis.values():
         for number in list(server.data.dbs):
             execute = partial(server.execute, number)
             for key in sorted(execute("KEYS", "*")):
@@ -171,7 +171,7 @@ def _store(sim: Simulation) -> Iterator[Fact]:
 
 def _http(sim: Simulation) -> Iterator[Fact]:
     """Yield the accepted requests that write. Those with one idempotency key count once, and the last PUT wins."""
-    for server in sim.services.http.values():
+    for server in sim._services.http.values():
         facts: dict[object, Fact] = {}
         for number, (request, response) in enumerate(server.exchanges or ()):
             if request.method not in ("GET", "HEAD", "OPTIONS") and response.status < 400:
@@ -186,7 +186,7 @@ def _http(sim: Simulation) -> Iterator[Fact]:
 
 
 def _mail(sim: Simulation) -> Iterator[Fact]:
-    for outbox in sim.services.outboxes.values():
+    for outbox in sim._services.outboxes.values():
         for mail in outbox:
             body = mail.get_body(("plain", "html"))
             text = body.get_content().strip() if body else ""

@@ -186,7 +186,7 @@ class Injector:
     def _route(self, exchange: Exchange, processes: Sequence[str]) -> int:
         number = len(self.routes) + 1
         message = processes[0].partition("[")[0], exchange.number
-        self.routes.append(Route(number, len(processes), message, self._sim.has_concurrent_tasks))
+        self.routes.append(Route(number, len(processes), message, self._sim._has_concurrent_tasks))
         point = self._planned.pop((REQUEST, number, "before"), None)
         if point is None or not 0 < point.skips < len(processes):
             return 0
@@ -245,14 +245,14 @@ class Injector:
         self.judge.faults.append(injected)
         if instance is not None and step.execution is None:
             injected.is_in_start = not self._sim.cluster.is_serving(instance) and not instance.is_draining
-        if instance is not None and step.execution is not None and instance.server in self._sim.realistic_servers:
+        if instance is not None and step.execution is not None and instance.server in self._sim._realistic_servers:
             injected.is_late = step.execution.response_index is not None
         self._record(injected)
         self._unsettled.append(injected)
         if injected.is_late and point.fault in LONG_FAULTS:
             # A test may sleep to let a background task finish. `sim.run` then waits for the fault, but `asyncio.sleep`
             # would end in the middle of it, and fail a correct application.
-            self._sim.hold_async_test()
+            self._sim._hold_async_test()
         if instance is not None and point.fault in ("kill", "duplicate", "pause"):
             self._redeliveries.append(Redelivery(self._sim, step))
             if self._limits.holds_test:

@@ -62,7 +62,7 @@ class Redelivery:
 
         self._kernel.call_at(self._kernel.now + POLL_NS, poll)
         if any(call.task_id for call in self._interrupted):
-            self._kernel.call_soon(self._sim.hold_async_test)
+            self._kernel.call_soon(self._sim._hold_async_test)
 
     def is_holding(self) -> bool:
         """The test's wait grows by the time that the fault has cost, so that later tasks keep their usual time."""

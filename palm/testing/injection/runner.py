@@ -104,7 +104,7 @@ class Runner:
         sim.file_reads.are_steps = True
         sim.file_reads.expect_changes(self.changing_files)
         if self.modules.serves_web:
-            sim.use_web_clock()  # fixtures may create rows before they call `serve_web`
+            sim._use_web_clock()  # fixtures may create rows before they call `serve_web`
         sim.cluster.world.affinity_uses = affinity_uses = Counter[bytes]()
         if limits.longest_function_ns is None:
             sim.real_io.follow_calls()
@@ -129,7 +129,7 @@ class Runner:
                 ready_s = cpu_time_s()
                 try:
                     self.body(sim, fixtures)
-                    sim.finish_requests()
+                    sim._finish_requests()
                     if limits.holds_test and injector.first_redelivery:
                         writing_actions = injector.first_redelivery.writing_actions()
                 except BaseException as raised:  # classify the error while the simulation can still run
@@ -171,7 +171,7 @@ class Runner:
             ready_s - began_s,
             any(instance.program for instance in sim.cluster.all_instances),
             injector.routes,
-            [] if plan.points else sim.web_notes(),
+            [] if plan.points else sim._web_notes(),
             live_kills.points(),
             awaits_redelivery,
             reading_actions,

@@ -249,7 +249,7 @@ class ModelMachine(PalmMachine):
         self.__steps.append(("begin", {"closing": closing or {}}))
         super().begin(seed)
         if "cut-service" in self.faults:
-            self.__definition.check_services(self._sim.services.names)
+            self.__definition.check_services(self._sim._services.names)
             self._sim.has_generated_cuts = True
         self._palm_injector.delayed_servers = self.__definition.delayed_servers(self._sim.cluster.instances)
         self._palm_injector.slows_writes = True
@@ -282,7 +282,7 @@ class ModelMachine(PalmMachine):
     @rule(index=INDEX, service=INDEX, link=st.sampled_from(["{0} <-> {1}", "{0} -> {1}", "{1} -> {0}"]))
     def cut_service(self, index: int, service: int, link: str) -> None:
         """Internal: the Hypothesis rule that cuts an instance off from a service."""
-        services = self._sim.services.names
+        services = self._sim._services.names
         self.cuts.append(rules.cut(self._sim, link.format(self._name(index), services[service % len(services)])))
         self._step()
 

@@ -262,7 +262,7 @@ class StepInjector(Injector):
     def _cut(self, step: Step, fault: _Pending) -> None:
         other_end = CLIENT_HOST  # the function continues, while its client tries another instance
         if fault.kind == "cut-service":
-            services = self._sim.services.names
+            services = self._sim._services.names
             other_end = services[int(fault.target) % len(services)]
         self._sim.cut(f"{step.instance} <-> {other_end}", fault.duration_s)
         self._sim.timeline.steps[-1].execution = step.execution

@@ -111,7 +111,7 @@ class Guard:
         self.files.reset()
         self.refusals.clear()
         self._sim, sim.folder = sim, self.folder
-        sim.services.start_on_demand()
+        sim._services.start_on_demand()
         refusals.lifted.add(refusals.POSTGRES)  # the drivers are redirected instead
         try:
             yield

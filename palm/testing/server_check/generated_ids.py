@@ -69,7 +69,7 @@ def advance(source: IdSource, sim: Simulation, server: str) -> list[Advance]:
             with suppress(sqlite3.Error), closing(sqlite3.Connection(path, 0, isolation_level=None)) as database:
                 advances += _advance_tables(database, _OFFSET + len(advances) * _SPAN)
     for url in source.urls:
-        redis, number = sim.services.redis[sim.services.add_redis(url)], int(url.rpartition("/")[2])
+        redis, number = sim._services.redis[sim._services.add_redis(url)], int(url.rpartition("/")[2])
         command = ("HINCRBY", source.key, source.field) if source.field else ("INCRBY", source.key)
         advances.append(Advance(redis.execute(number, *command, _OFFSET) + 1, _OFFSET))
     return advances

@@ -359,7 +359,7 @@ class _Caller:
         offset_sequences(sim, self._inspector, 1_000_000 * (1 + plan.seed % 1000))
         if script.advanced is not None:
             trial.advances = advance(script.advanced, sim, self._subject.name)
-        for server in sim.services.http.values():
+        for server in sim._services.http.values():
             server.is_doubled = lambda request: endpoint_of(request) in script.doubled_endpoints
         waiting_before = waiting_tasks(self._inspector) if is_plain else []
         first = len(sim.timeline.executions)
@@ -383,7 +383,7 @@ class _Caller:
             # A task of the server itself that does not start in time is checked by direct calls.
             waiting = (name for name in waiting_tasks(self._inspector) if not self._subject.has_task(name))
             trial.waiting_tasks = [name for name in waiting if name not in waiting_before]
-            servers = sim.services.redis.items()
+            servers = sim._services.redis.items()
             trial.redis_urls = tuple(
                 f"redis://{service.name}/{db}" for service, server in servers for db in server.data.dbs
             )
@@ -400,7 +400,7 @@ class _Caller:
         service_s = 0.06 if self._script.is_slow else None
         functions, instances = [*subject.signatures, *subject.live], self._script.instances
         sim.serve(subject.server, name=subject.name, instances=instances, functions=functions, service_s=service_s)
-        sim.let_servers_start()
+        sim._let_servers_start()
         for instance in sim.cluster.failed_starts():
             raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}") from instance.refused
         self._client = sim.async_client(timeout=LONGEST_WAIT_S)
@@ -428,7 +428,7 @@ class _Caller:
             # The closed connection would hide what the retry does on a working instance.
             for instance in list(self._sim.cluster.instances[self._subject.name]):
                 self._sim.restart(instance.name)
-            self._sim.let_servers_start()
+            self._sim._let_servers_start()
             [retried] = self._call_all([answer.call])
         return retried
 

@@ -42,10 +42,10 @@ class WebSimulation(Protocol):
     def now(self) -> float: ...
 
     @property
-    def web_libraries(self) -> Libraries: ...
+    def _web_libraries(self) -> Libraries: ...
 
     @property
-    def web_state(self) -> ApplicationState: ...
+    def _web_state(self) -> ApplicationState: ...
 
 
 class ProcessPool:
@@ -102,7 +102,7 @@ class ProcessPool:
 
     def take_turn(self, exchange: Exchange) -> WebProcess:
         """Return the process for a request. One must be live."""
-        self.sim.web_state.pass_on_changes()
+        self.sim._web_state.pass_on_changes()
         live = self.live_processes()
         # The later requests keep their turns even if this one goes elsewhere, so that only one thing differs.
         self.next_index = live[0].index + 1
@@ -126,9 +126,9 @@ class ProcessPool:
     def _start_process(self, instance: SimInstance, host: Host) -> WebProcess:
         sim = self.sim
         app: Application = instance.make or self.spec.make
-        sim.web_state.add(app, held_by_test())
+        sim._web_state.add(app, held_by_test())
         process = WebProcess(instance, host, app, sim.timeline, sim.cluster.recorder, self._on_process_change)
-        sim.web_libraries.trace_tasks(host.loop())
+        sim._web_libraries.trace_tasks(host.loop())
         self._processes[instance.index] = process
         self._on_process_change()
         return process

@@ -56,7 +56,7 @@ async def test_fixtures_share_the_loop_of_the_test(sim, web, greeting, unrelated
     assert greeting == ((await web.get("/")).text, asyncio.get_running_loop())
     assert not is_simulated(unrelated_loop)
     assert user.get() == "ann"
-    assert not sim.has_concurrent_tasks  # or `explore` would postpone the kills
+    assert not sim._has_concurrent_tasks  # or `explore` would postpone the kills
 
 
 def test_they_were_torn_down():

@@ -52,4 +52,4 @@ def test_a_request_does_no_work_for_the_processes_that_have_ended(sim):
         sim.restart("web[0]")
         sim.run(5)
         client.get("/")
-    assert [process.alive for _, process in sim.web_state._inherited] == [True]
+    assert [process.alive for _, process in sim._web_state._inherited] == [True]

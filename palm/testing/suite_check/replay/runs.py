@@ -173,9 +173,9 @@ class Runs:
         else:
             app = applications.wrap_wsgi(requests, stand_ins)
         for request in requests:
-            sim.web_state.add(request.app, ())
+            sim._web_state.add(request.app, ())
             if request.delivery is not None:
-                sim.web_state.add_server(request.delivery.server)
+                sim._web_state.add_server(request.delivery.server)
         self._server = sim.serve_web(app, instances=2)
         self._is_fresh = True
 
@@ -315,7 +315,7 @@ class Runs:
         for name in names:
             sim.crash(name)
         self._stand_ins.forget_processes()
-        for server in sim.services.redis.values():
+        for server in sim._services.redis.values():
             server.execute(0, "FLUSHALL")
         self._on_new_run()
         if names:

@@ -104,7 +104,7 @@ def check(
     database.open(sim)
     # The copy has the tables for `enqueue(connection=...)`, which would otherwise reject the simulated journal.
     user_transaction.create_tables = lambda operations: None
-    sim.services.start_on_demand()
+    sim._services.start_on_demand()
 
     def on_new_run() -> None:
         _check_isolation(sim)
@@ -112,7 +112,7 @@ def check(
         state.restore_fake_servers()
         parent.begin_run()
         # The first run has seen all changes of the set-up. Looking for more would double the cost of switching.
-        state.is_test_idle = sim.web_state.is_test_idle = bool(runs.serial_runs)
+        state.is_test_idle = sim._web_state.is_test_idle = bool(runs.serial_runs)
 
     start_s = math.floor(parent.forked_at_s) + 1  # after the times in all of the test's rows and tokens
     runs = Runs(sim, requests, database, stand_ins, probes, start_s, on_new_run)

@@ -163,7 +163,7 @@ class _Observer:
         self._sim, self._kernel, self._is_open = sim, sim.cluster.world.kernel, True
         self._run.timeline = sim.timeline
         sim.timeline.on_message = self._run.calls.add
-        sim.services.records_requests = True
+        sim._services.records_requests = True
         fault = self._run.variant.fault
         self._injector = Injector(sim, Plan(0, (fault,) if fault else ()), self._subject.limits, self._on_fault)
         self._is_settled, sim.is_settled = sim.is_settled, self._note_hold
