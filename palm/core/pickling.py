@@ -7,6 +7,26 @@ from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type[Any])
 
+PUBLIC_MODULES = {
+    "ClientCall": "palm",
+    "Files": "palm.connectors.files",
+    "Kafka": "palm.connectors.kafka",
+    "Ledger": "palm",
+    "Merge": "palm.named_jobs.merge",
+    "Outcome": "palm",
+    "Query": "palm",
+    "ReadOptions": "palm.connectors.files",
+    "Table": "palm",
+    "Topic": "palm.connectors.kafka",
+    "UserDatabase": "palm.connectors.sql",
+    "WeakTestWarning": "palm.testing",
+}
+"""The module by which pickles and messages name each class. The previous release must find the class there too.
+
+Each is a package above the class's own module, because cloudpickle copies a class whose module is not loaded.
+`typing.get_type_hints` looks there for the names in a class's annotations, if they are strings.
+"""
+
 
 def accept_older_pickles(cls: Class) -> Class:
     """Make a frozen dataclass with slots use the defaults of the fields that a pickle lacks.
@@ -24,9 +44,9 @@ def accept_older_pickles(cls: Class) -> Class:
 
 
 def pickled_by_public_name(cls: Class) -> Class:
-    """Make pickles name the class as `palm.NAME`, so that they do not depend on where it is defined.
+    """Set the `__module__` of a class in `PUBLIC_MODULES`, so that its pickles do not depend on where it is defined.
 
-    The class's annotations must not be strings that need its module's names.
+    This is a decorator because the public names are imported lazily, so no module could loop over all of them.
     """
-    cls.__module__ = "palm"
+    cls.__module__ = PUBLIC_MODULES[cls.__name__]
     return cls

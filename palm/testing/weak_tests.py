@@ -1,6 +1,9 @@
 """The warning for a test that has passed without proving much."""
 
+from palm.core.pickling import pickled_by_public_name
 
+
+@pickled_by_public_name
 class WeakTestWarning(UserWarning):
     """Warns that a simulated test passed but may be too weak to reveal bugs, for example because a server instance
     failed to start or got no work, or no message succeeded.
@@ -15,5 +18,3 @@ class WeakTestWarning(UserWarning):
     - The two versions of an upgrade never ran at the same time.
     - A server had effects that the simulator cannot intercept.
     """
-
-    __module__ = "palm.testing"  # the name in pickles, which every release can import

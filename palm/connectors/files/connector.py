@@ -32,6 +32,7 @@ from palm.connectors.files.storage.locations import (
     without_secrets,
 )
 from palm.connectors.files.write_options import WriteOptions
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import BadRequest, ConnectorError, ResultRejected
 from palm.moved import current_files_state
 from palm.named_jobs.azure_containers import container_in, without_container
@@ -55,6 +56,7 @@ function can always yield one result per record.
 """
 
 
+@pickled_by_public_name
 class Files(FileConnector):
     """Files on a local disk or at an fsspec URL such as `s3://bucket/key`, as the source or sink of a named job.
 

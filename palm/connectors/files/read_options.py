@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Collection, Mapping, Sequence, get_args, get_origin
 
 from palm.connectors.format_names import Format as Format
-from palm.core.pickling import accept_older_pickles
+from palm.core.pickling import accept_older_pickles, pickled_by_public_name
 from palm.errors import BadRequest
 
 
@@ -24,6 +24,7 @@ class Selection(tuple[str, ...]):
         return cls(map(str.__str__, names))  # the members of an enum become plain text
 
 
+@pickled_by_public_name
 @accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOptions:

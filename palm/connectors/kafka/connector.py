@@ -13,6 +13,7 @@ from palm.connectors.kafka import kafka_source
 from palm.connectors.kafka.kafka_sink import RECORD_PREFIX, KafkaSink, OutgoingRecord
 from palm.connectors.kafka.kafka_source import KafkaSource
 from palm.connectors.kafka.kafka_topic import OFFSET_RESET, Topic, library, log, normalized_config
+from palm.core.pickling import pickled_by_public_name
 from palm.core.route import RouteText
 from palm.errors import BadRequest, ConnectorError, TooManyFailures
 from palm.moved import current_kafka_state
@@ -39,6 +40,7 @@ class Client(Protocol):
     def run(self, name: str, source: Any, route: RouteText, *, into: Any, standby: bool = False) -> Run: ...
 
 
+@pickled_by_public_name
 class Kafka(Connector):
     """A Kafka topic, as the source or sink of a named job.
 

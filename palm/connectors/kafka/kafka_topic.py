@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Iterator, Mapping
 
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import BadRequest, ConnectorError
 
 REQUEST_TIMEOUT_MS = 15_000
@@ -46,6 +47,7 @@ def normalized_config(config: Mapping[str, Any]) -> dict[str, Any]:
     return settings | {OFFSET_RESET: _OFFSET_RESETS[name]}
 
 
+@pickled_by_public_name
 @dataclass(frozen=True)
 class Topic:
     """A topic, or one partition of it, and the user's librdkafka settings."""

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Iterator, Sequence
 from urllib.parse import quote
 
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import BadRequest, ConnectorError, JournalError
 from palm.journal.pool import Connection
 from palm.journal.sqlite import LOCK_TIMEOUT_S, SqliteConnection, SqliteDatabase
@@ -32,6 +33,7 @@ def base_type_sql(oid: str, modifier: str) -> str:
         ) SELECT format_type(id, modifier) || brackets FROM palm_types ORDER BY depth DESC LIMIT 1)"""
 
 
+@pickled_by_public_name
 class UserDatabase:
     """A connection to an application's own database. PALM does not add journal tables or change database settings."""
 

@@ -15,6 +15,7 @@ from palm.connectors.sql.database import (
     name_problem,
     quoted,
 )
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import BadRequest, ConnectorError, JournalError, did_you_mean
 from palm.journal.sql_tokens import SQL_TOKEN
 from palm.named_jobs.connector import Batch, Connector, JobContext
@@ -43,6 +44,7 @@ _OUTPUT_SETTINGS = {
 """The settings under which PostgreSQL writes values as text, exactly and in the forms that PALM reads."""
 
 
+@pickled_by_public_name
 class Query(Connector):
     """The rows of a SELECT statement on SQLite or PostgreSQL, as the source of a named job.
 
@@ -67,8 +69,6 @@ class Query(Connector):
 
     Every `?` is a placeholder, so use `jsonb_exists` instead of PostgreSQL's operator `?`.
     """
-
-    __module__ = "palm"  # the name in stored pickles
 
     def __init__(
         self,

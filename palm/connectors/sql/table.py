@@ -22,6 +22,7 @@ from palm.connectors.sql.row_writer import RowWriter
 from palm.connectors.sql.stored_keys import StoredKeys
 from palm.connectors.sql.table_rows import TableRows
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
 from palm.journal.stalls import LabelledWriter, table_label
 from palm.named_jobs.connector import Connector, JobContext, Output, SentRows
@@ -41,6 +42,7 @@ _TAKEN_KEY = ("UNIQUE constraint failed", "violates unique constraint")
 """The words of SQLite and PostgreSQL."""
 
 
+@pickled_by_public_name
 class Table(Connector):
     """A table in SQLite or PostgreSQL, as the sink of a named job.
 
@@ -69,8 +71,6 @@ class Table(Connector):
 
     See docs/sources-and-sinks.md#writing-a-table for partial updates and rejected results.
     """
-
-    __module__ = "palm"  # the name in stored pickles
 
     _sent_rows: SentRows | None = None
 

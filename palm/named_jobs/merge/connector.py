@@ -11,6 +11,7 @@ import time
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import BadRequest
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
 from palm.named_jobs.incremental import is_incremental
@@ -35,6 +36,7 @@ READ_WAIT_S = 0.1
 """How long `read` waits for a batch. Pauses end and sources stall without a notification, so it has to look again."""
 
 
+@pickled_by_public_name
 class Merge(Connector):
     """A source that reads several sources in one named job. A payload of the source `ride` becomes `{"ride": payload}`.
 

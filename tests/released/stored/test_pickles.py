@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import palm
+from palm.core.pickling import PUBLIC_MODULES
 from palm.moved import MOVED
 from tests.released.stored import public_values
 from tests.released.trees import PREVIOUS, released, releases_from  # noqa: F401  # a fixture
@@ -86,6 +87,12 @@ pickle.dump({key: pickle.dumps(value) for key, value in values.items() if callab
     current = {(module, name): getattr(import_module(module), name, None) for module, name in pickles}
     assert current["palm", "function"] is palm.function
     assert [key for key, value in current.items() if value and pickle.loads(pickles[key]) is not value] == []
+
+
+@pytest.mark.parametrize("name", PUBLIC_MODULES)
+def test_class_has_its_public_module(name: str) -> None:
+    module = import_module(PUBLIC_MODULES[name])
+    assert getattr(module, name).__module__ == module.__name__
 
 
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
