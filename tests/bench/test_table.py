@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 
 import pytest
@@ -28,6 +29,12 @@ def test_pages_show_the_recorded_figures() -> None:
 def test_each_benchmark_is_in_one_table() -> None:
     tables = table.TABLE.finditer((table.ROOT / table.PAGE).read_text(encoding="utf-8"))
     assert sorted(name for found in tables for name in found["benchmarks"].split()) == sorted(table.BENCHMARKS)
+
+
+def test_page_mentions_no_target_and_compares_with_no_release() -> None:
+    """A release appears only in a table's last column, which says when the row was measured."""
+    text = (table.ROOT / table.PAGE).read_text(encoding="utf-8")
+    assert re.findall(r"(?m)\btargets?\b|previous release|\b0\.\d+\.\d+\b(?! \|$)", text) == []
 
 
 def test_recording_a_figure_keeps_the_others(root) -> None:
