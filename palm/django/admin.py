@@ -19,7 +19,7 @@ from django.template.response import TemplateResponse
 from django.urls import path, reverse
 
 from palm.django.backend import Backend, journal_identity, palm_backends
-from palm.django.listing import NO_NUMBER, PAGE_TASKS, STATE_OF, ListedTask, Page, read_page, read_workers
+from palm.django.listing import PAGE_TASKS, STATE_OF, ListedTask, Page, read_page, read_workers
 from palm.django.models import Task
 from palm.django.results import task_error, to_datetime
 from palm.errors import (
@@ -32,6 +32,7 @@ from palm.errors import (
     format_exception_line,
 )
 from palm.tasks import explanations, workers
+from palm.tasks.key_search import NO_NUMBER
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.records import SCHEDULE_KEY
 from palm.tasks.replay_notices import parent_notices, refusal_notices

@@ -8,16 +8,16 @@ from typing import Any, NamedTuple, Sequence
 
 from palm.errors import BadRequest, PalmError
 from palm.ports.journal import Transaction
+from palm.tasks.key_search import NO_NUMBER, has_key, newest_with
 from palm.tasks.names import IS_DJANGO, is_django_route
 from palm.tasks.records import decode_error, parse_queue
 from palm.tasks.requests import check_id
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
-from palm.tasks.states import FINAL_STATES, IS_FINISHED, STATES
+from palm.tasks.states import IS_FINISHED, STATES
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import TaskTransaction, first_column
 
 PAGE_TASKS = 50
-NO_NUMBER = 2**63 - 1
 PREVIEW_BYTES = 2_000
 """How much of each payload the list reads."""
 
@@ -121,23 +121,20 @@ def _can_be_stored(id_or_key: str) -> bool:
 
 def _found(table: TaskTable, tx: Transaction, text: str, name: str, states: Sequence[str], before: int) -> list[int]:
     """Return the newest tasks that have this id or key."""
-    # Each search is a range of one index. The concatenations keep the database from choosing that of a filter.
-    filters = (
-        "SUBSTR(server || '', 1, 6) = 'django' AND ? IN ('', name) "
-        f"AND state || '' IN ({', '.join('?' * len(states))}) AND NOT ({IS_FINISHED} AND due_at <= ?)"
-    )
-    searches: list[tuple[str, list[object]]] = [("id = ? AND number < ?", [text, before])]
-    for state in filter(FINAL_STATES.__contains__, states):
-        finished = f"key = ? AND finished_at IS NOT NULL AND {_newest_with(table, 'state')}"
-        searches.append((finished, [text, state, state, before]))
-    if set(states).difference(FINAL_STATES):
-        unfinished = f"key = ? AND finished_at IS NULL AND {_newest_with(table, 'is_blocked')}"
-        searches += [(unfinished, [text, is_blocked, is_blocked, before]) for is_blocked in (0, 1)]
-    numbers = []
-    for search, values in searches:
-        sql = f"SELECT number FROM palm_tasks WHERE namespace = ? AND {filters} AND {search} LIMIT {PAGE_TASKS + 1}"
-        numbers += first_column(tx.execute(sql, [table.namespace, name, *states, time.time(), *values]))
-    return numbers
+    # The concatenations keep the database from choosing the index of a filter.
+    where = f"SUBSTR(server || '', 1, 6) = 'django' AND ? IN ('', name) AND NOT ({IS_FINISHED} AND due_at <= ?)"
+    values = [name, time.time()]
+    by_id = f"namespace = ? AND id = ? AND number < ? AND state || '' IN ({', '.join('?' * len(states))}) AND {where}"
+    tasks = TaskTransaction(tx, table.journal.dialect, table.namespace)
+    searches = [
+        (by_id, [table.namespace, text, before, *states, *values]),
+        has_key(tasks, text, states, where, values, PAGE_TASKS + 1, before),
+    ]
+    return [
+        number
+        for sql, bound in searches
+        for (number,) in tx.execute(f"SELECT number FROM palm_tasks WHERE {sql}", bound)
+    ]
 
 
 def _distinct(tx: Transaction, column: str, where: str, values: Sequence[str]) -> list[str]:
@@ -155,18 +152,7 @@ def _newest(table: TaskTable, tx: Transaction, server: str, name: str, state: st
     rows = tx.execute(
         f"SELECT number FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? "
         f"AND {'name = ?' if name else 'number > 0'} AND NOT ({IS_FINISHED} AND due_at <= ?) "
-        f"AND {_newest_with(table, 'state')} LIMIT {PAGE_TASKS + 1}",
+        f"AND {newest_with(table.journal.dialect, 'state')} LIMIT {PAGE_TASKS + 1}",
         [table.namespace, server, *[name] * bool(name), time.time(), state, state, before],
     )
     return first_column(rows)
-
-
-def _newest_with(table: TaskTable, column: str) -> str:
-    """Return the last condition and the order of a query for the newest tasks with one value of a column.
-
-    The parameters are that value, twice, and the row number before which to start.
-    """
-    if table.journal.dialect == "sqlite":
-        return f"{column} = ? AND {column} = ? AND number < ? ORDER BY number DESC"
-    # With an equality, PostgreSQL may walk the primary key backwards, past every task that does not match.
-    return f"{column} >= ? AND ({column}, number) < (?, ?) ORDER BY {column} DESC, number DESC"

@@ -26,7 +26,7 @@ from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
 from palm.gateway.problems import error_response, problem_response
 from palm.gateway.remote import RemoteClient
-from palm.gateway.request_params import check_query, path_prefix
+from palm.gateway.request_params import check_query, check_text, path_prefix
 from palm.gateway.response import HEADERS
 from palm.gateway.stream import WebSocketRoute
 from palm.gateway.tasks import TaskRoutes
@@ -123,6 +123,7 @@ class Gateway:
             if response is None:
                 if checks_query:
                     check_query(request, request.match_info.handler)
+                    check_text(request)
                 response = await handler(request)
         except ConnectionError:
             raise  # the client has disconnected

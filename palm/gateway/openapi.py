@@ -205,17 +205,21 @@ def _task_paths() -> Json:
         *shared,
     ]
     target = [_parameter("query", "target", "A server or server.function; all tasks by default", _STRING)]
+    state = _parameter("query", "state", "waiting, running, done or failed", _STRING)
+    failed = _parameter("query", "state", "The state of the tasks", _STRING | {"enum": ["failed"]}) | {"required": True}
     filters = [
-        _parameter("query", "state", "waiting, running, done or failed", _STRING),
         _parameter("query", "server", "The first server of the route", _STRING),
         _parameter("query", "function", "The server.function at which a task waits, runs or has failed", _STRING),
+        _parameter("query", "key", "The key with which the tasks were enqueued", _STRING),
     ]
     listing = [
+        state,
         *filters,
-        _parameter("query", "id", "A task's id, instead of the filters", _STRING),
+        _parameter("query", "id", "A task's id, instead of the filters other than key", _STRING),
         _parameter("query", "limit", "The maximum number of tasks", {"type": "integer", "default": 100}),
     ]
-    replay = [*task, _switch("resume", _RESUME), _switch("safe", "Whether to refuse a replay that is unsafe")]
+    switches = [_switch("resume", _RESUME), _switch("safe", "Whether to refuse a replay that is unsafe")]
+    replay = [*task, *switches]
     tasks = {"application/json": {"schema": {"type": "array", "items": _TASK}}}
     result = _operation("get_task_result", "Read a task's result, or get its error", _BYTES, waiting)
     result["responses"]["202"] = {"description": "The task has not finished", "content": _ACCEPTED}
@@ -226,7 +230,18 @@ def _task_paths() -> Json:
         "/tasks/pause": {"post": _operation("pause_tasks", "Stop starting tasks", _OBJECT, target)},
         "/tasks/resume": {"post": _operation("resume_tasks", "Start paused tasks again", _OBJECT, target)},
         "/tasks/cancel": {
-            "post": _operation("cancel_tasks", "Cancel the tasks that match, except compensations", _OBJECT, filters)
+            "post": _operation(
+                "cancel_tasks", "Cancel the tasks that match, except compensations", _OBJECT, [state, *filters]
+            )
+        },
+        "/tasks/replay": {
+            "post": _operation("replay_tasks", "Replay the failed tasks that match", _OBJECT, [*filters, *switches])
+        },
+        "/tasks/run-now": {
+            "post": _operation("run_tasks_now", "End the backoff of the retries that match", _OBJECT, filters)
+        },
+        "/tasks/delete": {
+            "post": _operation("delete_tasks", "Delete the failed tasks that match", _OBJECT, [failed, *filters])
         },
         "/tasks/{id}": {
             "get": _operation("get_task", "Read a task's status", status, waiting),

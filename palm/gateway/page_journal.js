@@ -46,6 +46,7 @@ const triesView = tries => tries.some(one => one.error) && h("details", h("summa
 
 const searchView = () => [h("form", {"data-key": "task search", role: "search"},
   h("input", {name: "id", placeholder: "task id", "aria-label": "task id"}),
+  h("input", {name: "key", placeholder: "key", "aria-label": "key"}),
   h("input", {name: "function", placeholder: "function or task name", "aria-label": "function"}),
   h("select", {name: "state", "aria-label": "state"}, h("option", {value: ""}, "any state"), TASK_STATES.map(state => h("option", state))),
   h("button", "Find tasks")),

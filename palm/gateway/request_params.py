@@ -26,6 +26,7 @@ _QUERY_PARAMETERS = "query_parameters"
 _TRACEPARENT = istr("traceparent")
 _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
+_UNSTORABLE = re.compile(r"[\0\ud800-\udfff]")
 _WEIGHT = re.compile(r";\s*q\s*=\s*(\d+\.?\d*|\.\d+)")
 
 _TEXT_RANGES = ("*/*", "text/*", "text/plain")
@@ -54,6 +55,13 @@ def check_query(request: web.Request, handler: object) -> None:
         if name not in known:
             hint = did_you_mean(name[:80], known)
             raise BadRequest(f"unknown query parameter {name!r:.80}{hint}; expected {', '.join(known) or 'none'}")
+
+
+def check_text(request: web.Request) -> None:
+    """Raise BadRequest if the path or a query parameter has text that a database cannot store or compare."""
+    for name, text in ("the path", request.path), *request.query.items():
+        if _UNSTORABLE.search(text):
+            raise BadRequest(f"{name} is {text!a:.80}; it must be UTF-8 text without a NUL character")
 
 
 def route(request: web.Request, text: str | None = None) -> RouteText:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
 from http import HTTPStatus
-from typing import Any, Mapping
+from typing import Any, Mapping, Sequence
 from urllib.parse import quote
 
 from aiohttp import web
 
-from palm.core.route import Stage, parse_route, parse_stage
+from palm.core.route import Route, Stage, parse_route, parse_stage
 from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
@@ -36,6 +36,7 @@ from palm.tasks.records import TaskInfo
 from palm.tasks.replay_notices import parent_notices, refusal_notices
 from palm.tasks.requests import check_id
 from palm.tasks.resuming import ReplayOutcome
+from palm.tasks.run_now import run_retries_now
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
@@ -73,6 +74,9 @@ class TaskRoutes:
             (Scope.OPERATE, web.post("/tasks/pause", self._pause)),
             (Scope.OPERATE, web.post("/tasks/resume", self._resume)),
             (Scope.OPERATE, web.post("/tasks/cancel", self._cancel_all)),
+            (Scope.OPERATE, web.post("/tasks/replay", self._replay_all)),
+            (Scope.OPERATE, web.post("/tasks/run-now", self._run_all_now)),
+            (Scope.OPERATE, web.post("/tasks/delete", self._delete_all)),
             (Scope.NONE, web.get("/tasks/{id:[^/]+}", self._status)),
             (Scope.NONE, web.delete("/tasks/{id:[^/]+}", self._delete)),
             (Scope.NONE, web.get("/tasks/{id:[^/]+}/result", self._result)),
@@ -130,18 +134,22 @@ class TaskRoutes:
             )
         return "; ".join(warnings)
 
-    @query_parameters("id", "state", "server", "function", "limit")
+    @query_parameters("id", "state", "server", "function", "key", "limit")
     async def _list(self, request: web.Request) -> web.Response:
         _refuse_repeated(request, "state", "server", "function", "id")
         state, limit = request.query.get("state"), request.query.get("limit", "100")
         if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LISTED:
             raise BadRequest(f"limit is {limit!r:.80}; it must be a number from 1 to {MAX_LISTED}")
         server, function, tasks = request.query.get("server"), request.query.get("function", ""), []
+        key = _key(request)
         if "id" not in request.query:
-            tasks = await self._client.use_tasks(lambda table: table.latest(state, server, int(limit), function))
+            tasks = await self._client.use_tasks(
+                lambda table: table.latest(state, server, int(limit), function, key=key)
+            )
         else:
             with suppress(NoSuchTask):
-                tasks = [await self._client.task(request.query["id"]).info()]
+                info = await self._client.task(request.query["id"]).info()
+                tasks = [info] if key in (None, info.key) else []
         scopes = granted_scopes(request)
         return web.json_response(visible_to(request, [as_dict(task_for(scopes, info)) for info in tasks]))
 
@@ -161,12 +169,37 @@ class TaskRoutes:
         await self._client.use_tasks(lambda table: table.resume(*_query(request, "target")))
         return web.json_response({"paused": await self._client.use_tasks(TaskTable.paused)})
 
-    @query_parameters("state", "server", "function")
+    @query_parameters("state", "server", "function", "key")
     async def _cancel_all(self, request: web.Request) -> web.Response:
-        state, server, function = _query(request, "state", "server", "function")
-        if not (state or server or function):
-            raise BadRequest("to cancel tasks in bulk, give state, server or function")
-        outcome = await self._client.use_tasks(lambda table: table.cancel_all(state or None, server, function))
+        [state] = _query(request, "state")
+        server, function, key = _bulk_filters(request, "cancel", "state")
+        outcome = await self._client.use_tasks(lambda table: table.cancel_all(state or None, server, function, key=key))
+        return web.json_response(outcome._asdict())
+
+    @query_parameters("server", "function", "key", "resume", "safe")
+    async def _replay_all(self, request: web.Request) -> web.Response:
+        resume, safe = request_params.switch(request, "resume"), request_params.switch(request, "safe")
+        server, function, key = _bulk_filters(request, "replay")
+        table = self._table_for(request)
+        numbers = await self._client.use_tasks(lambda _: table.failed_numbers(server, function, key=key))
+        routes = await self._allowed_routes(numbers)
+        outcome = await self._client.use_tasks(
+            lambda _: table.replay_numbers(numbers, routes, resume=resume, safe=safe)
+        )
+        return web.json_response(outcome.as_dict())
+
+    @query_parameters("server", "function", "key")
+    async def _run_all_now(self, request: web.Request) -> web.Response:
+        server, function, key = _bulk_filters(request, "run")
+        count = await self._client.use_tasks(lambda table: run_retries_now(table, server, function, None, key=key))
+        return web.json_response({"made_due": count})
+
+    @query_parameters("state", "server", "function", "key")
+    async def _delete_all(self, request: web.Request) -> web.Response:
+        if _query(request, "state") != ["failed"]:
+            raise BadRequest("only failed tasks can be deleted in bulk: give state=failed")
+        server, function, key = _bulk_filters(request, "delete")
+        outcome = await self._client.use_tasks(lambda table: table.delete_failed(server, function, key=key))
         return web.json_response(outcome._asdict())
 
     @query_parameters("wait")
@@ -246,13 +279,18 @@ class TaskRoutes:
         return TaskTable(table.journal, table.namespace, names_journal=names_journal)
 
     async def _queue_again(self, table: TaskTable, id: str, *, resume: bool, safe: bool) -> ReplayOutcome:
-        routes = await self._client.use_tasks(lambda _: table.routes_of_replay(id))
-        for route in sorted(routes):
-            await self._access.require(route)
+        routes = await self._allowed_routes(await self._client.use_tasks(lambda _: table.look_up(id, "number")))
         try:
             return await self._client.use_tasks(lambda _: table.replay(id, routes, resume=resume, safe=safe))
         except BadRequest as error:
             raise RequestRejected(HTTPStatus.CONFLICT, str(error)) from error
+
+    async def _allowed_routes(self, numbers: Sequence[int]) -> set[Route]:
+        """Return the routes that a replay of these tasks would run. Raises Forbidden if one may not be called."""
+        routes = await self._client.use_tasks(lambda table: table.routes_of_replay(numbers))
+        for route in sorted(routes):
+            await self._access.require(route)
+        return routes
 
     async def _delete(self, request: web.Request) -> web.Response:
         await self._client.task((await self._find(request)).id).delete()
@@ -382,6 +420,21 @@ def _query(request: web.Request, *names: str) -> list[str]:
     """Return these query parameters, with "" for one that is absent."""
     _refuse_repeated(request, *names)
     return [request.query.get(name, "") for name in names]
+
+
+def _key(request: web.Request) -> str | None:
+    """Return the filter `key`. An empty one is refused, because it must not stand for every tenant."""
+    [key] = _query(request, "key")
+    return check_id(key, "key") if "key" in request.query else None
+
+
+def _bulk_filters(request: web.Request, verb: str, *other_names: str) -> tuple[str, str, str | None]:
+    """Return `server`, `function` and `key`. Raises BadRequest if neither they nor the other filters are given."""
+    names = *other_names, "server", "function", "key"
+    if not any(_query(request, *names)):
+        raise BadRequest(f"to {verb} tasks in bulk, give {', '.join(names[:-1])} or key")
+    server, function = _query(request, "server", "function")
+    return server, function, _key(request)
 
 
 def _refuse_repeated(request: web.Request, *names: str) -> None:

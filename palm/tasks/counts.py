@@ -189,15 +189,18 @@ def servers_with_only_dependents(table: TaskTable, servers: Sequence[str]) -> li
     return [server for server, others in zip(servers, found, strict=True) if not others]
 
 
-def error_groups(table: TaskTable, server: str | None = None, function: str = "") -> list[ErrorGroup]:
+def error_groups(
+    table: TaskTable, server: str | None = None, function: str = "", *, key: str | None = None
+) -> list[ErrorGroup]:
     """Group the latest failed tasks, except cancelled ones, by route, stage and error, the largest group first."""
-    rows = table.latest_rows("id, queue, name, resume_stage, error", ["failed"], server, function, MAX_GROUPED_TASKS)
+    columns = "id, queue, name, resume_stage, error"
+    rows = table.latest_rows(columns, ["failed"], server, function, key, MAX_GROUPED_TASKS)
     groups: dict[tuple[str, str, str], ErrorGroup] = {}
     for id, queue_key, name, position, stored_error in rows:
         queue, error = parse_queue(queue_key), decode_error(stored_error)
         route, summary = name or queue.text, error_summary(id, error)
         stage = name or str(current_stage(queue.route, position, error))
-        key = route, stage, summary
-        group = groups.get(key) or ErrorGroup(route, summary, 0, id, stage, unexpected_kind(error))
-        groups[key] = group._replace(tasks=group.tasks + 1)
+        kind = route, stage, summary
+        group = groups.get(kind) or ErrorGroup(route, summary, 0, id, stage, unexpected_kind(error))
+        groups[kind] = group._replace(tasks=group.tasks + 1)
     return sorted(groups.values(), key=lambda group: -group.tasks)

@@ -37,6 +37,13 @@ class ReplayOutcome:
     with_failed_parent: dict[str, str] = field(default_factory=dict)
     not_failed: dict[str, BadRequest] = field(default_factory=dict)
 
+    def as_dict(self) -> dict[str, object]:
+        return {
+            "replayed": self.replayed,
+            "unsafe": {id: str(refusal) for id, refusal in self.refused.items()},
+            "with_failed_parent": len(self.with_failed_parent),
+        }
+
 
 class Replay:
     """One replay of some failed tasks and their failed dependents, in batches. Call `plan`, and then `queue_batch`

@@ -30,14 +30,16 @@ def run_now(table: TaskTable, numbers: Sequence[int], where: str = "TRUE") -> in
     return count
 
 
-def run_retries_now(table: TaskTable, server: str | None, function: str, incident: Incident | None) -> int:
+def run_retries_now(
+    table: TaskTable, server: str | None, function: str, incident: Incident | None, *, key: str | None = None
+) -> int:
     """Make the tasks due that await a retry after an error and match, and return how many there were.
 
     `server` is the first of a task's route, or the one under which it is counted. `function` and `incident` apply to
     its last try.
     """
     with confirmed_reads(), table.journal.transaction(read_only=True) as tx:
-        where, values = table.condition(tx, ["scheduled"], None, function)
+        where, values = table.condition(tx, ["scheduled"], None, function, key)
         if server:
             where, values = f"{where} AND ? IN (server, first_server)", [*values, server]
         sql = f"SELECT number FROM palm_tasks WHERE {where} AND due_at > ? AND {HAS_FAILED_TRY}"

@@ -35,6 +35,7 @@ from palm.tasks.failed_stage import (
 )
 from palm.tasks.incidents import Incident
 from palm.tasks.insertion import Insertion
+from palm.tasks.key_search import NO_NUMBER, has_key
 from palm.tasks.notices import CANCELLED, work_channel
 from palm.tasks.records import (
     TaskInfo,
@@ -167,7 +168,9 @@ class TaskTable:
         """Cancel the task with this id. Returns False if the task had already finished."""
         return self._cancel(self.look_up(id, "number")) > 0
 
-    def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> Cancellation:
+    def cancel_all(
+        self, state: str | None = None, server: str | None = None, function: str = "", *, key: str | None = None
+    ) -> Cancellation:
         """Cancel the unfinished tasks that match, as in `latest`. Unless `function` names them, it leaves the tasks
         with `when` and their dependents, because a cancelled step may need its compensation.
 
@@ -176,7 +179,7 @@ class TaskTable:
         if state not in (None, "waiting", "running"):
             raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
-        numbers = self._numbers(states, server, function)[::-1]
+        numbers = self._numbers(states, server, function, key)[::-1]
         with self.reading() as tx:
             left = set() if function else conditional_tasks(tx, numbers)
         numbers = [number for number in numbers if number not in left]
@@ -248,13 +251,20 @@ class TaskTable:
         function: str = "",
         incident: Incident | None = None,
         *,
+        key: str | None = None,
         resume: bool = True,
         safe: bool = True,
     ) -> ReplayOutcome:
         """Queue the failed tasks that match again, except cancelled ones. With an `incident`, their dependents stay
         failed unless they match too.
         """
-        numbers, routes = self.failed_numbers(server, function, incident), None if incident is None else ()
+        numbers = self.failed_numbers(server, function, incident, key=key)
+        return self.replay_numbers(numbers, None if incident is None else (), resume=resume, safe=safe)
+
+    def replay_numbers(
+        self, numbers: Collection[int], routes: Collection[Route] | None, *, resume: bool, safe: bool
+    ) -> ReplayOutcome:
+        """Like `replay_ids`, for a result of `failed_numbers`."""
         replay = Replay(numbers, is_by_id=False, routes=routes, resume=resume, safe=safe, command=self.command)
         with self.reading() as tx:
             replay.plan(tx)
@@ -268,25 +278,27 @@ class TaskTable:
         return replay.outcome
 
     def failed_numbers(
-        self, server: str | None = None, function: str = "", incident: Incident | None = None
+        self, server: str | None = None, function: str = "", incident: Incident | None = None, *, key: str | None = None
     ) -> list[int]:
         """List the row numbers of the failed tasks that match, except cancelled ones, oldest first."""
-        return self._numbers(["failed"], server, function, incident)
+        return self._numbers(["failed"], server, function, key, incident)
 
-    def count_failed_dependents(self, server: str | None, function: str, incident: Incident) -> int:
+    def count_failed_dependents(
+        self, server: str | None, function: str, incident: Incident, *, key: str | None = None
+    ) -> int:
         """Count the tasks that have failed because of a parent that matches, and do not match themselves."""
-        numbers = self.failed_numbers(server, function, incident)
+        numbers = self.failed_numbers(server, function, incident, key=key)
         dependents: set[int] = set()
         for batch in batches(numbers):
             with self.transaction() as tx:
                 dependents.update(blocking.failed_dependents(tx, batch))
         return len(dependents.difference(numbers))
 
-    def routes_of_replay(self, id: str) -> set[Route]:
-        """Return the routes of the tasks that `replay` would queue."""
-        with self.transaction() as tx:
-            number, queue = self.find(tx.raw, id, "number, queue")
-            routes, found = {number: parse_queue(queue).route}, {number}
+    def routes_of_replay(self, numbers: Sequence[int]) -> set[Route]:
+        """Return the routes of the tasks that a replay of these would queue."""
+        routes = {number: parse_queue(queue).route for number, queue in self.rows("queue", numbers)}
+        with self.reading() as tx:
+            found = set(routes)
             while found:
                 dependents = blocking.failed_dependents(tx, found)
                 found = dependents.keys() - routes.keys()
@@ -302,7 +314,7 @@ class TaskTable:
         self.settle(watched)
 
     def delete_failed(
-        self, server: str | None = None, function: str = "", incident: Incident | None = None
+        self, server: str | None = None, function: str = "", incident: Incident | None = None, *, key: str | None = None
     ) -> Deletion:
         """Delete the failed tasks that match, except cancelled ones.
 
@@ -312,7 +324,7 @@ class TaskTable:
         # The update locks the rows, and leaves out those that have been replayed in the meantime.
         lock = "UPDATE palm_tasks SET needs_check = needs_check WHERE state || '' = 'failed' AND number {numbers}"
         unneeded = f"SELECT number FROM palm_tasks WHERE {IS_NOT_NEEDED} AND number {{numbers}}"
-        numbers = self.failed_numbers(server, function, incident)
+        numbers = self.failed_numbers(server, function, incident, key=key)
         with self.reading() as tx:  # as after enqueueing in the user's transaction
             unrecorded = {*blocking.unrecorded_parents(tx), *first_column(conditions.unrecorded_parents(tx))}
         deleted = kept = 0
@@ -362,6 +374,7 @@ class TaskTable:
         limit: int = 100,
         function: str = "",
         *,
+        key: str | None = None,
         with_cancelled: bool = True,
     ) -> list[TaskInfo]:
         """Return the tasks that were enqueued last, newest first.
@@ -371,23 +384,24 @@ class TaskTable:
             server: The server at which the route starts.
             function: A `server.function`, or only a function's name, at which the task waits, runs or has
                 failed; or a Django task's name. A task that is done matches any of its stages.
+            key: The task's key.
             with_cancelled: Whether the state "failed" includes cancelled tasks.
         """
         states = [stored for stored in _stored_states(state) if with_cancelled or stored != "cancelled"]
-        return list(map(info_of, self.latest_rows(INFO_COLUMNS, states, server, function, limit)))
+        return list(map(info_of, self.latest_rows(INFO_COLUMNS, states, server, function, key, limit)))
 
     def latest_rows(
-        self, columns: str, states: Sequence[str], server: str | None, function: str, limit: int
+        self, columns: str, states: Sequence[str], server: str | None, function: str, key: str | None, limit: int
     ) -> list[Row]:
         """Return the columns of the newest tasks in these stored states that match, as in `latest`."""
         with self.journal.transaction(read_only=True) as tx:
-            if len(states) == len(STATES) and server is None:
+            if len(states) == len(STATES) and server is None and key is None:
                 # The concatenation disables the index, so that the database scans the table backwards instead of
                 # sorting.
                 where = f"namespace || '' = ? AND {_ON_ROUTE} AND {_NOT_EXPIRED}"
                 values = [self.namespace, function_pattern(function), function, time.time()]
             else:
-                where, values = self.condition(tx, states, server, function)
+                where, values = self.condition(tx, states, server, function, key, limit)
             rows = tx.execute(
                 f"SELECT {'number' if function else columns} FROM palm_tasks WHERE number IN (SELECT number FROM "
                 f"palm_tasks WHERE {where} ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
@@ -397,29 +411,34 @@ class TaskTable:
             return rows
         numbers = list(self.at_function(first_column(rows), function))
         if len(numbers) < len(rows) == limit:  # pipelines at other stages have taken up room
-            numbers = list(islice(self._newest_numbers(states, server, function, Incident()), limit))
+            numbers = list(islice(self._newest_numbers(states, server, function, key, Incident()), limit))
         return [row[1:] for row in self.rows(columns, numbers)]
 
     def latest_of_incident(
-        self, state: str, server: str | None, limit: int, function: str, incident: Incident
+        self, state: str, server: str | None, limit: int, function: str, incident: Incident, *, key: str | None = None
     ) -> list[TaskInfo]:
         """Like `latest`, but without cancelled tasks, which `replay_failed` and `delete_failed` leave alone."""
         states = [stored for stored in _stored_states(state) if stored != "cancelled"]
-        numbers = list(islice(self._newest_numbers(states, server, function, incident), limit))
+        numbers = list(islice(self._newest_numbers(states, server, function, key, incident), limit))
         return [info_of(row[1:]) for row in self.rows(INFO_COLUMNS, numbers)]
 
     def _numbers(
-        self, states: Sequence[str], server: str | None, function: str, incident: Incident | None = None
+        self,
+        states: Sequence[str],
+        server: str | None,
+        function: str,
+        key: str | None,
+        incident: Incident | None = None,
     ) -> list[int]:
-        return sorted(self._newest_numbers(states, server, function, incident or Incident()))
+        return sorted(self._newest_numbers(states, server, function, key, incident or Incident()))
 
     def _newest_numbers(
-        self, states: Sequence[str], server: str | None, function: str, incident: Incident
+        self, states: Sequence[str], server: str | None, function: str, key: str | None, incident: Incident
     ) -> Iterator[int]:
         """Iterate over the tasks that match, newest first. Errors are read only as far as the caller iterates."""
         of_incident, times = incident.condition()
         with confirmed_reads(), self.journal.transaction(read_only=True) as tx:
-            where, values = self.condition(tx, states, server, function)
+            where, values = self.condition(tx, states, server, function, key)
             sql = f"SELECT number FROM palm_tasks WHERE {where} AND {of_incident}"
             numbers = sorted(first_column(tx.execute(sql, [*values, *times])), reverse=True)
         if not incident.error_text:
@@ -445,20 +464,26 @@ class TaskTable:
             yield from (rows[number] for number in batch if number in rows)
 
     def condition(
-        self, tx: Transaction, states: Sequence[str], server: str | None, function: str
+        self,
+        tx: Transaction,
+        states: Sequence[str],
+        server: str | None,
+        function: str,
+        key: str | None,
+        limit: int = NO_NUMBER,
     ) -> tuple[str, list[Any]]:
-        """Return the SQL condition for the tasks that may match, and its parameters. `at_function` must follow."""
-        servers = [server, *later_servers(tx, self.namespace, server)] if server else self.servers(tx) or [""]
-        where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
-        values: list[Any] = [self.namespace, *servers, *states]
+        """Return the SQL condition for the tasks that may match, and its parameters. `at_function` must follow.
+
+        The condition may leave out all but the newest `limit` tasks.
+        """
+        where, values = f"{_ON_ROUTE} AND {_NOT_EXPIRED}", [function_pattern(function), function, time.time()]
         if server:
-            where, values = f"{where} AND COALESCE(first_server, server) = ?", [*values, server]
-        return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", [
-            *values,
-            function_pattern(function),
-            function,
-            time.time(),
-        ]
+            where, values = f"COALESCE(first_server, server) = ? AND {where}", [server, *values]
+        if key is not None:
+            return has_key(TaskTransaction(tx, self.journal.dialect, self.namespace), key, states, where, values, limit)
+        servers = [server, *later_servers(tx, self.namespace, server)] if server else self.servers(tx) or [""]
+        indexed = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
+        return f"{indexed} AND {where}", [self.namespace, *servers, *states, *values]
 
     def transaction(self) -> AbstractContextManager[TaskTransaction]:
         return task_transaction(self.journal, self.namespace)

@@ -1,8 +1,10 @@
-"""Every route refuses an unknown query parameter before it acts, and accepts those that OpenAPI lists."""
+"""Every route refuses unstorable text, and a query parameter that OpenAPI does not list, before it acts."""
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 from collections.abc import Iterator
 from typing import Any
 
@@ -81,6 +83,23 @@ def test_unknown_parameter_is_refused_and_changes_nothing(http: httpx.Client, ro
         detail = response.json()["detail"]
         assert detail.startswith(f"unknown query parameter {unknown!r:.80}")
         assert set(re.split(", ", detail.rpartition("; expected ")[2])) == set(known or ["none"])
+    assert journal_state(http) == before
+
+
+@pytest.mark.parametrize("text", ["%00", "a%00.b", "\udcff", "\udced\udca0\udc80"], ids=ascii)
+def test_text_that_no_database_can_hold_is_refused(http: httpx.Client, routes: Routes, text: str) -> None:
+    """The surrogates are sent as bytes that are not UTF-8."""
+    before = journal_state(http)
+    for (method, path), known in routes.items():
+        required = {name: QUERY_VALUES[name] for name in known if name in ("cron", "route")}
+        targets = [(PATH_VALUES, required | {name: text}) for name in known]
+        if not path.startswith("/dead-letters"):  # whose ids are numbers
+            targets += [(PATH_VALUES | {name: text}, required) for name in re.findall(r"{(\w+)}", path)]
+        for values, query in targets:
+            target = f"{path.format_map(values)}?{'&'.join(f'{name}={value}' for name, value in query.items())}"
+            with socket.create_connection(("127.0.0.1", http.base_url.port), timeout=60) as connection:
+                connection.sendall(os.fsencode(f"{method} {target} HTTP/1.1\r\nHost: localhost\r\n\r\n"))
+                assert connection.recv(12).endswith(b" 400"), (method, target)
     assert journal_state(http) == before
 
 

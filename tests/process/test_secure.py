@@ -213,6 +213,9 @@ TASK_ROUTES = {
     "POST /tasks/pause?target=other": (403, 403, 200, 403),
     "POST /tasks/resume": (403, 403, 200, 403),
     "POST /tasks/cancel?server=other": (403, 403, 200, 403),
+    "POST /tasks/replay?key={id}": (403, 403, 200, 403),
+    "POST /tasks/run-now?key={id}": (403, 403, 200, 403),
+    "POST /tasks/delete?state=failed&key={id}": (403, 403, 200, 403),
     "GET /tasks/{id}": (403, 200, 200, 403),
     "GET /tasks/{id}/result": (403, 410, 410, 403),
     "POST /tasks/{id}/cancel": (403, 200, 200, 403),
@@ -235,6 +238,7 @@ def test_every_task_route_against_every_role(users: Etcd, ledger: Running, tmp_p
 
     def status(request: str, role: str, route: str) -> int:
         client.enqueue(route, id=(id := next(ids))).cancel()
+        assert client.enqueue(route, key=id, expires=0).state == "failed"
         client.every("@daily", route, name=id)
         headers = {"Authorization": f"Bearer {role * 8}"}
         return http.request(*request.format(id=id, route=route).split(), headers=headers).status_code

@@ -325,7 +325,7 @@ class Namespace:
                 self.table.replay(task.id)
         elif task and self.is_replay_predictable([task]):
             routes = {queue_for(list(one.route), 0).route for one in self.plain.with_dependents([task])}
-            assert self.table.routes_of_replay(task.id) == routes
+            assert self.table.routes_of_replay(self.table.look_up(task.id, "number")) == routes
             if task.replay_from == "nowhere" or self.plain.is_compensated(task):
                 reach("a replay is refused")
                 with pytest.raises(BadRequest, match="--no-safe"):

@@ -248,7 +248,8 @@ def test_pages_list_exactly_the_tasks_that_match_newest_first():
         request = request_for(f"{server}.run", key=(key := rng.choice([None, "7", "7", "k"])))
         table().add(request, [NewTask(id := str(number), "-", b'{"task": "%s"}' % name.encode())])
         state, due_at = rng.choice([*STATE_OF]), rng.choice([1, 1e12, 1e12])
-        values = [state, due_at, 1 if STATES[state].is_final else None, number % 2, id]
+        is_blocked = 0 if state == "running" else number % 2
+        values = [state, due_at, 1 if STATES[state].is_final else None, is_blocked, id]
         table().journal.execute(
             "UPDATE palm_tasks SET state = ?, due_at = ?, finished_at = ?, is_blocked = ? WHERE id = ?", values
         )
