@@ -79,6 +79,10 @@ export interface TaskOptions {
   key?: string;
   /** How many tasks with the `key` may run at once. They still start in order. */
   limit?: number;
+  /** The rate of the `key`, such as `"10/s"`, at each function that has a `key_rate`. */
+  keyRate?: string;
+  /** With false, later tasks with the `key` pass this one while it waits for a retry, a snooze or a delay. */
+  ordered?: boolean;
   /** If a task with this value, route and payload has yet to start, it is returned and no other is stored. */
   unique?: string;
   /** Start the task only when these tasks are done. */

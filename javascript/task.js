@@ -10,7 +10,7 @@ const MAX_WAIT_MS = 20_000;
 const CONFLICT = 409;
 
 export async function enqueue(gateways, route, body, options) {
-  const { id = await randomId(), delayMs, at, expiresMs, expiresAt, key, limit, unique, after = [], keepMs, priority, trace, headers, ...unknown } = options;
+  const { id = await randomId(), delayMs, at, expiresMs, expiresAt, key, limit, keyRate, ordered, unique, after = [], keepMs, priority, trace, headers, ...unknown } = options;
   if (Object.keys(unknown).length) { // a task with a misspelt option would start at once
     throw new PalmError("BadRequest", `enqueue has no option ${Object.keys(unknown).join(" or ")}`, true);
   }
@@ -22,7 +22,7 @@ export async function enqueue(gateways, route, body, options) {
   }
   // With an id, the request can be repeated at another gateway without storing a second task.
   const task = new PalmTask(gateways, id);
-  const parameters = { id: task.id, delay: seconds(delayMs), at: at?.toISOString(), key, limit, unique, keep: seconds(keepMs) };
+  const parameters = { id: task.id, delay: seconds(delayMs), at: at?.toISOString(), key, limit, key_rate: keyRate, ordered, unique, keep: seconds(keepMs) };
   const query = [
     ...Object.entries({ ...parameters, expires: expiresAt?.toISOString() ?? seconds(expiresMs) }),
     ...[after].flat().map((parent) => ["after", parent.id ?? parent]),

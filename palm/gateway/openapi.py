@@ -191,6 +191,8 @@ def _task_paths() -> Json:
         _parameter("query", "expires", "Seconds, or a time, by which the task must start", _STRING),
         _parameter("query", "key", "Tasks with the same key run one at a time, in order", _STRING),
         _parameter("query", "limit", "How many tasks with the key may run at once", {"type": "integer"}),
+        _parameter("query", "key_rate", "The key's rate, such as 10/s, instead of a function's own key_rate", _STRING),
+        _switch("ordered", "Whether the task keeps its key's slot while it waits for a retry, a snooze or a delay"),
         _parameter("query", "unique", "Return a waiting task with this value, route and payload instead", _STRING),
         _parameter("query", "after", "The ids of tasks that must be done first", {"type": "array", "items": _STRING}),
         _parameter("query", "when", "The outcome of `after` on which the task runs", outcomes),

@@ -87,7 +87,9 @@ class TaskRoutes:
             (Scope.NONE, web.delete("/schedules/{name:[^/]+}", self._unschedule)),
         ]
 
-    @query_parameters("id", "delay", "at", "expires", "key", "limit", "unique", "after", "when", "keep")
+    @query_parameters(
+        "id", "delay", "at", "expires", "key", "limit", "key_rate", "ordered", "unique", "after", "when", "keep"
+    )
     async def _enqueue(self, request: web.Request) -> web.Response:
         route, options = request_params.route(request), _task_options(request)
         id = request.query.get("id", request.headers.get("Idempotency-Key"))
@@ -95,7 +97,8 @@ class TaskRoutes:
         read_expires = _time if ":" in request.query.get("expires", "") else _seconds
         options |= {"expires": read_expires(request, "expires"), "key": request.query.get("key")}
         options |= {"unique": request.query.get("unique"), "limit": _whole_number(request, "limit")}
-        _refuse_repeated(request, "when")
+        _refuse_repeated(request, "key_rate", "when")
+        options |= {"key_rate": request.query.get("key_rate"), "ordered": request_params.switch(request, "ordered")}
         options |= {"after": request.query.getall("after", []), "when": request.query.get("when", "done")}
         for parent in options["after"]:
             await self._require_task(request, check_id(parent))

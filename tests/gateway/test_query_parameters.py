@@ -23,6 +23,7 @@ QUERY_VALUES = {
     **dict.fromkeys(["route", "function"], "absent.work"),
     **dict.fromkeys(["server", "target"], "absent"),
     **dict.fromkeys(["at", "expires"], "2100-01-01T00:00:00Z"),
+    "key_rate": "2/s",
     "cron": "@yearly",
     "timezone": "UTC",
     "state": "waiting",

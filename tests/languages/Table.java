@@ -245,6 +245,8 @@ public class Table implements Lifecycle {
             "headers", value -> options.header("user", value.get("user").asText())
         ).forEach((name, set) -> Optional.ofNullable(given.get(name)).ifPresent(set));
         Optional.ofNullable(given.get("limit")).ifPresent(value -> options.limit(value.asInt()));
+        Optional.ofNullable(given.get("key_rate")).ifPresent(value -> options.keyRate(value.asText()));
+        Optional.ofNullable(given.get("ordered")).ifPresent(value -> options.ordered(value.asBoolean()));
         Optional.ofNullable(given.get("unique")).ifPresent(value -> options.unique(value.asText()));
         return options;
     }

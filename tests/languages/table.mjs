@@ -79,7 +79,8 @@ async function perform(client, action, name, { payload = "", timeout = 60, delay
   }
   if (action === "enqueue") {
     const times = { delayMs: delay && delay * 1000, at: at && new Date(at * 1000), expiresMs: expires && expires * 1000, keepMs: keep && keep * 1000 };
-    return (await client.enqueue(name, payload, { ...options, ...times, trace: trace && Buffer.from(trace, "hex") })).id;
+    const { key_rate: keyRate, ...others } = options;
+    return (await client.enqueue(name, payload, { ...others, ...times, keyRate, trace: trace && Buffer.from(trace, "hex") })).id;
   }
   if (action === "progress" || action === "limit" || action === "stage") {
     return (await client.task(name).info())[action];

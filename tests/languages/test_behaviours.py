@@ -19,7 +19,9 @@ from uuid import uuid4
 import pytest
 
 from palm import BadRequest, Client, HandlerFailed, PalmError
+from palm.journal.urls import open_journal
 from palm.process.in_simulator import simulated
+from palm.tasks.table import TaskTable
 from palm.testing import simulate
 from tests.gateway.conftest import gateway
 from tests.languages.conftest import HERE, JAVA_COMMAND
@@ -366,6 +368,19 @@ def test_every_client_uses_tasks_alike(perform: Perform) -> None:
         id = perform("enqueue", "back.repeats", payload=str(size))
         assert perform("results", id) == ["\n" * size, "", "x"]
         check(perform("result", id), Error("MessageFailed", True, text="has 3 results"))
+
+
+def test_every_client_stores_the_options_of_a_key(perform: Perform, deployment: Deployment) -> None:
+    for options, stored in ({"key_rate": "90/min", "ordered": False}, (1.5, 1)), ({"ordered": True}, (None, 0)):
+        id = perform("enqueue", "back.echo", key=uuid4().hex, **options)
+        with closing(open_journal(deployment.journal)) as journal:
+            assert tuple(TaskTable(journal, "palm").look_up(id, "key_rate, is_unordered")) == stored
+    for options, text in (
+        ({"key_rate": "2/s"}, "needs a key"),
+        ({"ordered": False}, "needs a key"),
+        ({"key": "k", "key_rate": "fast"}, "key_rate is 'fast'"),
+    ):
+        check(perform("enqueue", "back.echo", **options), Error("BadRequest", True, text=text))
 
 
 @pytest.mark.long

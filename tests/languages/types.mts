@@ -83,7 +83,7 @@ serve("visits", {
 client.call("shop.upper", "tar", { headers: { user: 7 } });
 
 serve("mail", { send: { run: () => Promise.reject(new Retry("busy", { delayMs: 500 })), retries: 3, maxBackoffMs: 900, rate: "5/s" } });
-const task = await new PalmClient().enqueue("mail.send", { to: "ann" }, { delayMs: 5, after: ["first"], at: new Date() });
+const task = await new PalmClient().enqueue("mail.send", { to: "ann" }, { delayMs: 5, key: "acme", keyRate: "2/s", ordered: false, after: ["first"], at: new Date() });
 const receipt: string = await task.result({ returns: "text", timeoutMs: 0 });
 const retryAfterMs: number | undefined = (await task.info()).error?.retryAfterMs;
 // @ts-expect-error: the option is `delayMs`

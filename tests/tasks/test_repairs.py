@@ -60,6 +60,12 @@ def add_retry(table: TaskTable, id: str, route: str | list[str], error: PalmErro
         tx.execute(sql, [history, id])
 
 
+@pytest.mark.parametrize(("options", "stored"), [("", (None, 0)), ("--key-rate 90/min --no-ordered", (1.5, 1))])
+def test_enqueue_stores_the_options_of_a_key(table: TaskTable, options: str, stored: tuple, capsys) -> None:
+    id = run(capsys, f"enqueue mail.send --key acme {options}")["id"]
+    assert tuple(table.look_up(id, "key_rate, is_unordered")) == stored
+
+
 def test_safe_replay_says_which_tasks_need_a_decision_and_why(table: TaskTable, capsys) -> None:
     for id in "plain", "refunded", "just refunded", "cleaned up", "not refunded":
         add_failed(table, id, "shop.charge", raised("down"))

@@ -52,6 +52,16 @@ public final class TaskOptions {
         return set("limit", Integer.toString(tasks));
     }
 
+    /** Sets the rate of the {@link #key}, such as {@code "10/s"}, at each function that has a {@code key_rate}. */
+    public TaskOptions keyRate(String rate) {
+        return set("key_rate", Objects.requireNonNull(rate, "keyRate"));
+    }
+
+    /** With false, later tasks with the {@link #key} pass this one while it waits for a retry, a snooze or a delay. */
+    public TaskOptions ordered(boolean value) {
+        return set("ordered", Boolean.toString(value));
+    }
+
     /** Returns the task with this value, route and payload instead of storing another, if it has yet to start. */
     public TaskOptions unique(String value) {
         return set("unique", Objects.requireNonNull(value, "unique"));
