@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any, Callable, Mapping
 
 from django.conf import settings
@@ -13,7 +12,7 @@ from palm.errors import did_you_mean
 from palm.runtime.user_code.declarations.introspection import lazy_signature
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.requests import EnqueueOptions, NewTask
-from palm.tasks.schedules import check_schedule_name, next_firing
+from palm.tasks.schedules import check_cron, check_schedule_name
 
 _KEYS: Mapping[str, tuple[Any, str]] = {
     "task": (str, "a dotted path"),
@@ -36,7 +35,7 @@ def check_entry(alias: str, name: str, entry: Any) -> None:
     for key in "task", "cron":
         if key not in entry:
             raise ImproperlyConfigured(f"the key {key!r} is missing")
-    next_firing(entry["cron"], _timezone(), time.time())
+    check_cron(entry["cron"], _timezone())
     stored_name(alias, name)
 
 

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from aiohttp import web
 
 from palm.core.route import Route, Stage, parse_route, parse_stage
-from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError, WaitTimeout
+from palm.errors import BadRequest, DependencyFailed, NoSuchTask, PalmError
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
 from palm.gateway.concealment import task_for
@@ -29,6 +29,7 @@ from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
+from palm.messaging.options import check_seconds
 from palm.messaging.replay_refused import ReplayRefused
 from palm.tasks import explanations, workers
 from palm.tasks.insertion import TaskIdInUse
@@ -210,9 +211,8 @@ class TaskRoutes:
         info, results = await self._wait(request)
         status = as_dict(info) | {"url": _url(request, info.id)}
         if info.finished_at is None:
-            status["detail"] = await self._client.use_tasks(
-                lambda table: _explain(table, info, granted_scopes(request))
-            )
+            names_journal = Scope.OPERATE in granted_scopes(request)
+            status["detail"] = await self._client.explain_task(info, names_journal=names_journal)
         elif info.error is None and sum(map(len, results)) <= MAX_INLINE_BYTES:
             status["results"] = list(map(as_json, results))
         elif info.error is None:
@@ -341,7 +341,10 @@ class TaskRoutes:
 
     async def _require_task(self, request: web.Request, id: str) -> None:
         if Scope.OPERATE not in granted_scopes(request):
-            route = await self._client.use_tasks(lambda table: table.route(id))
+            await self._require_route(request, await self._client.use_tasks(lambda table: table.route(id)))
+
+    async def _require_route(self, request: web.Request, route: Route) -> None:
+        if Scope.OPERATE not in granted_scopes(request):
             require_route(granted_scopes(request), list(map(str, route)))
             await self._access.refuse_if_excluded(route)
 
@@ -355,11 +358,15 @@ class TaskRoutes:
         """Wait for the requested task to finish, and return the task and its results. The `wait` query parameter gives
         the maximum number of seconds to wait.
         """
-        wait_s, id = _seconds(request, "wait"), (await self._find(request)).id
-        if wait_s:
-            with self._drain.interruptible(), suppress(WaitTimeout):
-                await self._client.wait_for_task(id, wait_s)
-        stored = await self._client.use_tasks(lambda table: table.read(id))
+        wait_s = check_seconds("wait", _seconds(request, "wait") or None)
+        _require_call_or_operate(request)
+        id = check_id(request.match_info["id"])
+        with self._drain.interruptible():
+            stored = await self._client.wait_for_task(id, 0)
+            await self._require_route(request, stored.route)
+            if wait_s and stored.info.finished_at is None:
+                stored = await self._client.wait_for_task(id, wait_s)
+                await self._require_route(request, stored.route)  # the id may have been reused
         return task_for(granted_scopes(request), stored.info), stored.results
 
 

@@ -17,6 +17,7 @@ from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import Feed, Offer, Value
 from palm.sim.host import Host
+from palm.sim.kernel import NANOSECONDS
 from palm.sim.recorder import ClientInstrument, Recorder
 from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.effects import current_process
@@ -117,6 +118,9 @@ class SimWorld:
     def submit(self, callback: Callable[[], None]) -> None:
         assert self._host is not None, "begin comes first"
         self._host.submit(callback)
+
+    def now_s(self) -> float:
+        return self._cluster.world.kernel.now / NANOSECONDS
 
     def create_signal(self) -> Signal:
         if self._program is not None:

@@ -8,9 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
 from datetime import tzinfo
 from functools import partial
 from itertools import repeat
@@ -19,29 +17,32 @@ from typing import Any, NamedTuple, TypeVar
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean, with_context
 from palm.messaging.calls.caller import CALL_TIMEOUT_S
 from palm.messaging.core import ClientCore
-from palm.messaging.missing_servers import WAIT_WARNING_S
 from palm.messaging.options import check_seconds
 from palm.messaging.payloads import ResultDecoder
 from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
 from palm.payloads.marks import remove_marks, tidy_if_json
-from palm.ports.journal import MIN_TIMEOUT_S, Journal, confirmed_reads, journal_timeout
+from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
 from palm.runtime.client.route_text import route_text
-from palm.tasks import explanations, workers
-from palm.tasks.async_limit import awaiting_task
 from palm.tasks.checks import checked_tasks
-from palm.tasks.notices import FINISHED_CHANNEL
 from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, TaskOptions, in_chunks, request_for
-from palm.tasks.schedules import Schedule, Schedules, Timetable, check_schedule_name, timetable_of, timezone_name
+from palm.tasks.result_waits import ResultWaits
+from palm.tasks.schedules import (
+    Schedule,
+    Schedules,
+    Timetable,
+    check_cron,
+    check_schedule_name,
+    timetable_of,
+    timezone_name,
+)
+from palm.tasks.slots import Slots
 from palm.tasks.stored_tasks import StoredTask
-from palm.tasks.table import TaskTable, server_of
-
-POLL_INTERVAL_S = 1.0
-"""How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
+from palm.tasks.table import TaskTable
 
 MAX_THREADS = 4
 """How many journal operations of one `AsyncClient` run at once. Each running operation uses one thread and one database
-connection.
+connection. Waits for tasks do not count, so that they hold up no other operation.
 """
 
 Value = TypeVar("Value")
@@ -62,10 +63,10 @@ class TaskOperations:
     def __init__(self, core: ClientCore, *, is_async: bool) -> None:
         self._core = core
         self._is_async = is_async
-        self._threads = 0
+        self._threads = Slots(MAX_THREADS)
         self._answered_at = 0.0
-        self._has_listened = False
-        self._waiting_for_thread: deque[Wake] = deque()
+        self._waits: dict[int, ResultWaits] = {}
+        """By process id, because a forked child has none of its parent's waiters."""
         self._unnamed_schedules: dict[str, Timetable] = {}
         self._being_stored: list[str] = []
         """The names of the unnamed schedules whose `every` has not returned."""
@@ -88,34 +89,22 @@ class TaskOperations:
         thread. Raises JournalError if the journal does not answer for `timeout_s`, by default the client's timeout.
         """
         core = self._core
-        timeout_s = max(MIN_TIMEOUT_S, (core.timeout or CALL_TIMEOUT_S) if timeout_s is None else timeout_s)
-        work = partial(_call_with_timeout, work, timeout_s)
+        limit_s = max(MIN_TIMEOUT_S, (core.timeout or CALL_TIMEOUT_S) if timeout_s is None else timeout_s)
         if not self._is_async:
-            if core.world.can_block and not core.is_closed:
-                return core.world.shield(work, from_ctrl_c=False)
-            return (yield from core.offload(wake, work))
+            return (yield from _call(core, False, work, wake, limit_s))
         queued_at = time.monotonic()
+
+        def remaining_s() -> float:
+            return max(queued_at, self._answered_at) + limit_s - time.monotonic()
+
+        if not (yield from self._threads.acquire(wake, remaining_s)):
+            raise JournalError(f"the journal {core.journal.url} has been busy for {limit_s:.3g} s", "unavailable")
         try:
-            while self._threads >= MAX_THREADS:
-                if time.monotonic() - max(queued_at, self._answered_at) >= timeout_s:
-                    message = f"the journal {core.journal.url} has been busy for {timeout_s:.3g} s"
-                    raise JournalError(message, "unavailable")
-                self._waiting_for_thread.append(wake)
-                try:
-                    yield timeout_s
-                finally:
-                    if wake in self._waiting_for_thread:
-                        self._waiting_for_thread.remove(wake)
-            self._threads += 1
-            try:
-                value = yield from core.offload(wake, work)
-                self._answered_at = time.monotonic()
-                return value
-            finally:
-                self._threads -= 1
-        finally:  # Wake the next waiter even if this caller was cancelled just after being woken.
-            if self._waiting_for_thread and self._threads < MAX_THREADS:
-                self._waiting_for_thread.popleft()()
+            value = yield from _call(core, True, work, wake, remaining_s())
+            self._answered_at = time.monotonic()
+            return value
+        finally:
+            self._threads.release()
 
     # -- enqueueing ---------------------------------------------------------------------------------------------------
 
@@ -159,6 +148,7 @@ class TaskOperations:
         if not isinstance(overlap := options.pop("overlap", True), bool):
             raise BadRequest(f"overlap is {overlap!r:.80}; it must be True or False")
         request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
+        check_cron(cron, zone)
         [task] = checked_tasks(route, request.queue, [(None, payload)], self._core.max_payload_bytes)
         self._require_journal()
 
@@ -219,59 +209,18 @@ class TaskOperations:
     def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[StoredTask]:
         """Wait until a task has finished, and return it. If the journal is unavailable, retry until the timeout."""
         timeout_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
-        table, warn = self.table, self._core.world.warn
-        number: int | None = None
-        is_stale = True  # until a read begins, so that the notices before it cause no second one
+        stored = yield from self.waits.wait(id, timeout_s, wake)
+        if stored.info.finished_at is None:
+            reason = yield from self.waits.explain(stored.info, wake)
+            raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
+        return stored
 
-        def read() -> tuple[float, StoredTask | JournalError, float]:
-            nonlocal is_stale
-            is_stale = False
-            return _try_read(table, id)
-
-        def on_finished(text: str) -> None:
-            nonlocal is_stale
-            if is_stale:
-                return
-            first, _, last = text.partition(" ")
-            if number is None or not (first.isdecimal() and last.isdecimal()) or int(first) <= number <= int(last):
-                is_stale = True
-                wake()
-
-        # Subscribing costs a thread and a connection, so do not subscribe until this client has had to wait for a task.
-        unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
-        started_at: float | None = None
-        remaining_s = timeout_s
-        waiting = ExitStack()
-        try:
-            while True:
-                is_stale = True
-                read_at, stored, now = yield from self.run(read, wake, remaining_s)
-                started_at = read_at if started_at is None else started_at
-                remaining_s = started_at + timeout_s - now
-                if isinstance(stored, JournalError):
-                    if remaining_s <= 0:
-                        raise stored
-                elif stored.info.finished_at is not None:
-                    return stored
-                elif remaining_s <= 0:
-                    reason = yield from self.run(partial(explanations.explain, table, stored.info), wake, 0)
-                    raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
-                else:
-                    if number is None:
-                        waiting.enter_context(awaiting_task(stored.info.route))
-                    number = stored.number
-                    if warn is not None and now - started_at >= WAIT_WARNING_S:
-                        yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake, 0)
-                        warn = None
-                # After subscribing, read the task again, because it may have finished in the meantime.
-                if unsubscribe is None:
-                    unsubscribe, self._has_listened = table.journal.subscribe(FINISHED_CHANNEL, on_finished), True
-                elif not is_stale:
-                    yield min(POLL_INTERVAL_S, remaining_s)
-        finally:
-            waiting.close()
-            if unsubscribe is not None:
-                unsubscribe()
+    @property
+    def waits(self) -> ResultWaits:
+        core, pid = self._core, os.getpid()
+        return self._waits.get(pid) or self._waits.setdefault(
+            pid, ResultWaits(core, self.table, partial(_call, core, self._is_async))
+        )
 
 
 def no_journal_message(default: Journal) -> str:
@@ -281,30 +230,14 @@ def no_journal_message(default: Journal) -> str:
     )
 
 
-def _call_with_timeout(work: Callable[[], Value], timeout_s: float) -> Value:
-    with journal_timeout(timeout_s):
-        return work()
+def _call(core: ClientCore, is_async: bool, work: Callable[[], Value], wake: Wake, timeout_s: float) -> Steps[Value]:
+    def call_with_timeout() -> Value:
+        with journal_timeout(timeout_s):
+            return work()
 
-
-def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalError, float]:
-    """Return the task, or the error if the journal is unavailable, between the monotonic times before and after."""
-    read_at = time.monotonic()
-    try:
-        stored = table.read(id)
-        if stored.info.error is not None:  # a server that is behind may have missed the task's replay
-            with confirmed_reads():
-                stored = table.read(id)
-        return read_at, stored, time.monotonic()
-    except JournalError as error:
-        if error.reason != "unavailable":
-            raise
-        return read_at, error, time.monotonic()
-
-
-def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str], None]) -> None:
-    with suppress(JournalError):  # the caller's next read deals with it
-        if not workers.has_dispatcher(table, server := server_of(stored.info)):
-            warn(f"task {stored.info.id!r} is waiting: {explanations.no_dispatcher_message(table, server)}")
+    if not is_async and core.world.can_block and not core.is_closed:
+        return core.world.shield(call_with_timeout, from_ctrl_c=False)
+    return (yield from core.offload(wake, call_with_timeout))
 
 
 def check_option_names(method: str, options: Iterable[str], id_parameter: str) -> None:

@@ -22,7 +22,7 @@ from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Dialect, Journal, Row, Statement, Transaction
 from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO, task_name
-from palm.tasks.notices import CHECK, work_channel
+from palm.tasks.notices import CHECK, DUE, work_channel
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import SCHEDULE_KEY, parse_queue
 from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, check_id, index_probe
@@ -32,6 +32,11 @@ from palm.wire.metadata import decode_metadata, encode_metadata
 MAX_NAME_LENGTH = 400
 """The maximum length of a schedule's name. The limit leaves room for the timestamp that is appended to form each
 task's id.
+"""
+
+MAX_CRON_LENGTH = 1_000
+"""The maximum length of a new cron expression, which dispatchers parse again and again. Listing every value of every
+field takes about 570 characters.
 """
 
 RETRY_DELAY_S = 60.0
@@ -121,7 +126,6 @@ class Schedules:
         """Create or replace a schedule. A replaced schedule keeps its next run time, unless the cron expression or time
         zone has changed.
         """
-        next_firing(cron, timezone, time.time())  # rejects a wrong expression even if the journal is down
         with self._journal.transaction() as tx:
             return put_schedule(
                 tx, self._journal.dialect, self._namespace, name, cron, timezone, request, task, overlap
@@ -173,7 +177,7 @@ def put_schedule(
     for sql, rows in index_probe(dialect, namespace, queue):
         tx.executemany(sql, rows)
     tasks = TaskTransaction(tx, dialect, namespace)
-    tasks.run(correct_schedules(tasks, queue.server))
+    tasks.run(correct_schedules(tasks, queue.server, name))
     tx.execute(
         "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, keep_s, "
         "metadata, payload_form, payload, declaration) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
@@ -185,14 +189,23 @@ def put_schedule(
         [namespace, name, server, cron, timezone, next_at, queue.key, *stored],
     )
     [(next_at,)] = tx.execute("SELECT next_at FROM palm_schedules WHERE namespace = ? AND name = ?", [namespace, name])
-    tx.notify(work_channel(namespace, queue.server))
+    # Not an empty notice, for which each dispatcher would check all schedules.
+    tx.notify(work_channel(namespace, queue.server), f"{DUE} {next_at!r}")
     return Schedule(name, cron, timezone, queue.text, next_at, overlap, task_name(queue.text, task.payload))
 
 
 def timetable_of(cron: str, timezone: str, route: str) -> Timetable:
-    """Return a schedule's timetable. Raises BadRequest if the expression or the time zone is invalid."""
-    next_firing(cron, timezone, time.time())
     return Timetable(" ".join(_NICKNAMES.get(cron.strip(), cron).upper().split()), timezone, route)
+
+
+def check_cron(cron: str, timezone: str) -> None:
+    """Raise BadRequest unless a new schedule may have this expression and time zone."""
+    if isinstance(cron, str) and len(cron) > MAX_CRON_LENGTH:
+        raise BadRequest(
+            f"the cron expression {cron[:40]!r}... has {len(cron):,} characters, but the limit is {MAX_CRON_LENGTH:,}: "
+            "use ranges and steps, as in '*/5 9-17 * * *'"
+        )
+    next_firing(cron, timezone, time.time())
 
 
 def check_schedule_name(name: TaskId) -> str:
@@ -258,17 +271,18 @@ def _fire(tx: TaskTransaction, server: str, schedule: Row) -> Queries[None]:
     tx.raw.defer(sql, [next_at, last_task, namespace, name])
 
 
-def correct_schedules(tx: TaskTransaction, server: str) -> Queries[None]:
+def correct_schedules(tx: TaskTransaction, server: str, name: str | None = None) -> Queries[None]:
     """Move back each schedule that would skip a firing, because its next one was computed on a clock that was ahead.
 
     The latest heartbeat counts as the time if it is ahead of ours. Otherwise a machine whose clock is behind would
-    make the others repeat their firings.
+    make the others repeat their firings. A `name` selects only that schedule.
     """
-    where, key = _OF_SERVER, [tx.namespace, server, server + _NO_OVERLAP]
+    of_server = [tx.namespace, server, server + _NO_OVERLAP]
+    where, key = (_OF_SERVER, of_server) if name is None else (f"{_OF_SERVER} AND name = ?", [*of_server, name])
     rows = yield from query(
-        f"SELECT cron, timezone, MAX(next_at), (SELECT MAX(seen_at) FROM palm_dispatchers WHERE {where}) "
+        f"SELECT cron, timezone, MAX(next_at), (SELECT MAX(seen_at) FROM palm_dispatchers WHERE {_OF_SERVER}) "
         f"FROM palm_schedules WHERE {where} GROUP BY cron, timezone ORDER BY cron, timezone",
-        key * 2,
+        [*of_server, *key],
     )
     for cron, timezone, next_at, seen_at in rows:
         now = max(tx.now, seen_at or 0)

@@ -28,6 +28,7 @@ class StoredTask(NamedTuple):
     results: list[bytes]
     form: StringForm
     dispatcher: str | None
+    route: Route
 
 
 class StoredRequest(NamedTuple):
@@ -64,6 +65,11 @@ class _InfoRow(NamedTuple):
 
 
 INFO_COLUMNS = ", ".join(_InfoRow._fields)
+
+
+def route_of(values: Sequence[Any]) -> Route:
+    """Return the route in the values of `INFO_COLUMNS`."""
+    return parse_queue(_InfoRow._make(values).queue).route
 
 
 def info_of(values: Sequence[Any]) -> TaskInfo:

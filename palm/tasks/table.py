@@ -49,7 +49,7 @@ from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.resuming import Replay, ReplayOutcome
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.states import IS_FINISHED, IS_NOT_NEEDED, IS_PAST_KEEP, STATES, state_named
-from palm.tasks.stored_tasks import INFO_COLUMNS, StoredRequest, StoredTask, info_of
+from palm.tasks.stored_tasks import INFO_COLUMNS, StoredRequest, StoredTask, info_of, route_of
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 from palm.wire.metadata import decode_metadata
 
@@ -57,6 +57,7 @@ MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
 
 _STORED_COLUMNS = f"number, result_count, result_form, result, dispatcher, {INFO_COLUMNS}"
+_START_BY = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END"
 _NOT_EXPIRED = f"NOT {IS_PAST_KEEP}"
 _ON_ROUTE = "(REPLACE(queue, ?, '') <> queue OR name = ?)"
 """The SQL condition that a task's route includes the function of a `function_pattern`, or that it has this name."""
@@ -132,6 +133,23 @@ class TaskTable:
         """Return a task with its results."""
         return _stored_task(self._read(id, _STORED_COLUMNS))
 
+    def read_many(self, ids: Sequence[str]) -> list[StoredTask | None]:
+        """Like `read` for each id, usually in one round trip. A missing task is None, which is not confirmed."""
+        queries = [self._query_by_id(id, f"number, {_START_BY}, {_STORED_COLUMNS}") for id in ids]
+        found = self.journal.read(queries)
+        if self._expire_overdue([rows[0] for rows in found if rows]):
+            found = self.journal.read(queries)
+        return [_stored_task(rows[0][2:]) if rows else None for rows in found]
+
+    def unfinished(self, numbers: Collection[int]) -> dict[int, str]:
+        """Return the id of each of these tasks that has not finished, and whose time to start has not passed."""
+        sql = f"SELECT number, id, finished_at, {_START_BY} FROM palm_tasks WHERE number {{numbers}}"
+        with self.journal.transaction(read_only=True) as raw:
+            tx = TaskTransaction(raw, self.journal.dialect, self.namespace)
+            tx.prefer_indexes()
+            rows = tx.for_tasks(sql, numbers)
+        return {number: id for number, id, ended_at, by in rows if ended_at is None and (by is None or by > tx.now)}
+
     def read_with_payload(self, id: str) -> tuple[StoredTask, bytes]:
         row = self._read(id, f"payload, {_STORED_COLUMNS}")
         return _stored_task(row[1:]), bytes(row[0])
@@ -144,17 +162,20 @@ class TaskTable:
         return StoredRequest(parse_queue(queue).route, bytes(payload), decode_metadata(metadata).headers)
 
     def _read(self, id: str, columns: str) -> Row:
-        """Return a task's columns. If its time to start has passed, fail it first, because there may be no dispatcher
-        to do that.
+        row = self.look_up(id, f"number, {_START_BY}, {columns}")
+        return self.look_up(id, columns) if self._expire_overdue([row]) else row[2:]
+
+    def _expire_overdue(self, rows: Iterable[Row]) -> bool:
+        """Fail the tasks whose time to start has passed, because there may be no dispatcher to do that.
+
+        Each row begins with a task's number and `_START_BY`. Returns whether any was overdue.
         """
-        deadline = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END"
-        number, start_by, *values = self.look_up(id, f"number, {deadline}, {columns}")
-        if start_by is None or start_by > time.time():
-            return tuple(values)
-        with self.transaction() as tx:
-            expired = blocking.expire(tx, [number])
-        self.settle(expired)
-        return self.look_up(id, columns)
+        overdue = [number for number, start_by, *_ in rows if start_by is not None and start_by <= time.time()]
+        if overdue:
+            with self.transaction() as tx:
+                expired = blocking.expire(tx, overdue)
+            self.settle(expired)
+        return bool(overdue)
 
     def payload(self, id: str) -> bytes:
         return bytes(self.look_up(id, "payload")[0])
@@ -571,7 +592,7 @@ def _delete(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
 def _stored_task(row: Row) -> StoredTask:
     number, count, form, result, dispatcher, *rest = row
     results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-    return StoredTask(number, info_of(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
+    return StoredTask(number, info_of(rest), results, StringForm(form or StringForm.OTHER), dispatcher, route_of(rest))
 
 
 def _stored_states(state: str | None) -> list[str]:

@@ -166,17 +166,17 @@ def test_limit_holds_for_stages_that_are_sent_as_messages(route) -> None:
 
 
 def test_wait_is_not_woken_by_tasks_that_finish_before_its_read_begins(sim: Simulation, monkeypatch) -> None:
-    """The limit makes tasks finish in many small commits, while thousands of waits may be queued for a thread."""
+    """The limit makes tasks finish in many small commits, while a read may be waiting for its thread."""
     client = sim.client()
     client.enqueue("reports.build", 0.1).result()  # from now on, a wait subscribes before its first read
     _, awaited = client.enqueue_many("reports.build", [0.1, 0.9])
-    reads, run = list[object](), client._tasks.run
+    reads, run = list[object](), client._tasks.waits._call
 
     def run_late(work, *rest):
         yield 0.3
         reads.append(work)
         return (yield from run(work, *rest))
 
-    monkeypatch.setattr(client._tasks, "run", run_late)
+    monkeypatch.setattr(client._tasks.waits, "_call", run_late)
     awaited.result()
     assert len(reads) == 2

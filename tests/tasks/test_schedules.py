@@ -11,6 +11,7 @@ import pytest
 
 import palm
 from palm.errors import BadRequest
+from palm.tasks import schedules
 from palm.tasks.schedules import next_firing
 from palm.testing import Simulation, simulate
 from tests.tasks.mail import RUNS, Mail, ran
@@ -182,3 +183,36 @@ def test_every_corrects_a_schedule_unless_a_dispatchers_clock_agrees_with_it(tmp
                 columns = "id, namespace, server, seen_at"
                 tx.execute(f"INSERT INTO palm_dispatchers ({columns}) VALUES ('other', 'palm', 'mail', ?)", [ahead - 1])
         assert (client.every("* * * * *", "mail.clean").next_at == ahead) == heartbeat_is_ahead
+
+
+def test_work_of_every_does_not_grow_with_the_number_of_schedules(sim: Simulation, monkeypatch) -> None:
+    client, computed = sim.client(), []
+    monkeypatch.setattr(schedules, "next_firing", lambda *args: computed.append(args) or next_firing(*args))
+    sim.run(1)
+    for number in range(120):
+        client.every(f"{number % 60} {number // 60} * * *", "mail.clean", name=f"job-{number}")
+    assert len(computed) < 6 * 120  # including those of the dispatcher
+
+
+@pytest.mark.parametrize("cron", ["1," * 500 + "1 * * * *", "* * * * *" + " " * 1000, "x" * 10**7], ids=len)
+def test_oversized_expression_is_refused_before_it_is_parsed(sim: Simulation, cron: str, monkeypatch) -> None:
+    monkeypatch.delattr(schedules, "next_firing")
+    for name in None, "nightly":
+        with pytest.raises(BadRequest, match="the limit is 1,000") as caught:
+            sim.client().every(cron, "mail.clean", name=name)
+        assert len(str(caught.value)) < 200
+
+
+def test_expression_may_list_every_value(sim: Simulation) -> None:
+    fields = range(60), range(60), range(24), range(1, 32), range(1, 13), range(8)
+    sim.client().every(" ".join(",".join(map(str, values)) for values in fields), "mail.clean")
+
+
+def test_stored_oversized_expression_is_listed_fires_and_can_be_replaced(sim: Simulation) -> None:
+    client, cron = sim.client(), ",".join(map(str, [*range(60)] * 9)) + " * * * *"
+    schedule = client.every("* * * * *", "mail.clean")
+    with client._core.journal.transaction() as tx:
+        tx.execute("UPDATE palm_schedules SET cron = ?", [cron])
+    sim.run(120)
+    assert [round(run.at) for run in RUNS] == [40, 100] and client.schedules()[0].cron == cron
+    assert client.every("@daily", "mail.clean", name=schedule.name).cron == "@daily"

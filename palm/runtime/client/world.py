@@ -80,6 +80,9 @@ class ClientWorld(Protocol):
     def has_other_callers(self) -> bool:
         """Whether another thread is in a `with blocking_call()` block, so that more calls will probably follow."""
 
+    def now_s(self) -> float:
+        """Return the monotonic time. Unlike `time.monotonic`, it is simulated on the thread that runs a test too."""
+
     def create_signal(self) -> Signal: ...
 
     def blocking_call(self) -> ContextManager[Signal]:
