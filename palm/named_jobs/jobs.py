@@ -209,10 +209,8 @@ class NamedJobs:
         """Queue a job's failed messages to be sent again, with the same ids.
 
         A running job sends them within a few seconds, and before `Client.run` returns. Otherwise the next run sends
-        them. Messages that failed because their source record was unreadable are not retried. Results of windows
-        and reductions that a sink has rejected are written to that sink again. The next run computes a reduction's
-        failed keys again, and raises `BadRequest` if the retried messages could give a second total for a key. A
-        direct map-reduce that has published no totals starts over.
+        them. Messages that failed because their source record was unreadable are not retried. Results of windows and
+        reductions that a sink has rejected are written to that sink again.
 
         Args:
             name: The job's name.

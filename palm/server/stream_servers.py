@@ -146,9 +146,8 @@ class WindowedServer(RegisteredServer):
     started with `Client.run`.
 
     Each function takes two events and returns a single combined event of the same type, like a function of a
-    `ReduceServer`. When a window closes, the stage produces a `WindowResult` for each key. An event is late if it
-    arrives after a window that it belongs to has closed. A late event fails with `LateEvent`, and is kept in the job's
-    journal. It is still added to those of its sliding windows that are open.
+    `ReduceServer`. When a window closes, the stage produces a `WindowResult` for each key. A late event fails with
+    `LateEvent`, but is still added to those of its sliding windows that are open.
 
     Attributes:
         window: The size of the windows, and when they close. Every subclass must set this attribute.

@@ -23,8 +23,7 @@ Kind = Literal["get", "set", "append", "delete", "compare_and_set", "increment"]
 
 
 class Operation(NamedTuple):
-    """One operation on a key-value store as a client observed it. The function `linearizable` takes a collection of
-    these operations as its input.
+    """One operation on a key-value store as a client observed it. It is the input of `linearizable`.
 
     Args:
         client: The client's name.
@@ -73,8 +72,7 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
 
     A history is linearizable if each key's operations can be put in a sequential order that explains their results. In
     that order, each operation must take effect after it was called and before it returned. A key must exist until its
-    time to live has passed, and not afterwards. The checker only models the expiry of single keys, and not the expiry
-    of a session (a group of keys with a common prefix).
+    time to live has passed, and not afterwards. The expiry of a session is not modelled.
 
     Args:
         operations: The operations, in any order.

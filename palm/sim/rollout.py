@@ -13,8 +13,7 @@ POLL_INTERVAL_NS = 50_000_000
 class Rollout:
     """A rolling deploy in progress, returned by `Simulation.upgrade`.
 
-    The deploy polls the state of each instance, so the deploy continues even if an instance is killed while being
-    replaced.
+    The deploy continues even if an instance is killed while being replaced.
 
     Attributes:
         replaced: The number of instances that run the new version.

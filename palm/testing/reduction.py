@@ -39,7 +39,7 @@ def check_reduction(
 
     For a `MapReduceServer`, this uses the values that `map` produces, and also checks that encoding would change no key
     or value, and that results share no object that the function changes. Differences that come only from floating-point
-    rounding are ignored. This function needs Hypothesis, which PALM's optional `testing` extra installs.
+    rounding are ignored. It needs PALM's extra `testing`.
 
     Args:
         reduction: A `ReduceServer` or `MapReduceServer` class or instance, or a function that takes two payloads.

@@ -399,7 +399,7 @@ def _section(match: re.Match[str], repeated: dict[str, str]) -> str:
         for link in dict.fromkeys(repeated.values()):
             names = ", ".join(f"`{name}`" for name in repeated if repeated[name] == link)
             lines.append(f"- {names}: As for {link}.\n")
-    return f"**{title}**\n\n{''.join(lines)}\n"
+    return f"**{title}**\n\n{''.join(lines)}\n" if lines else ""
 
 
 def _docstring(value: object) -> str:

@@ -28,6 +28,9 @@ CLUSTER_OPTIONS = ("--etcd", "--namespace", "--user", "--ca", "--cert", "--key",
 MIN_COMMON_USES = 3
 """An option that means the same in this many commands is also listed only once."""
 
+TASK_FILTERS = ("--server", "--function", "--since", "--error", "--no-application-errors")
+"""The options with which several subcommands of `palm tasks` select tasks. Only `ls` describes them."""
+
 RULES = {
     "run": "../operations.md ../restarts.md",
     "gateway": "../gateway.md",
@@ -118,7 +121,12 @@ def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows, common: 
         yield f"#### palm {name} {word}\n"
         yield from _synopsis([_usage(f"{usage} {one}", subcommand) for one in spellings], f"palm {name} {word}")
         yield _sentence(subcommand.description or _summaries(parser)[word])
-        yield from _arguments(_own_rows(subcommand, shared), cluster, common)
+        rows = _own_rows(subcommand, shared)
+        filters = [option for option in TASK_FILTERS if option in rows] if name == "tasks" and word != "ls" else []
+        yield from _arguments({key: row for key, row in rows.items() if key not in filters}, cluster, common)
+        if filters:
+            listed = _listed([f"`{option}`" for option in filters])
+            yield f"The filters {listed} narrow the selection, as in [`ls`](#palm-tasks-ls).\n"
 
 
 def _synopsis(usages: list[str], heading: str) -> Iterator[str]:
@@ -140,8 +148,11 @@ def _arguments(rows: Rows, cluster: Rows, common: Rows, *, has_subcommands: bool
     if own:
         yield _table(own)
     if links:
-        listed = " and ".join(filter(None, [", ".join(links[:-1]), links[-1]]))
-        yield f"{'Every subcommand' if has_subcommands else 'The command'} takes {listed}.\n"
+        yield f"{'Every subcommand' if has_subcommands else 'The command'} takes {_listed(links)}.\n"
+
+
+def _listed(items: list[str]) -> str:
+    return " and ".join(filter(None, [", ".join(items[:-1]), items[-1]]))
 
 
 def _groups(parser: argparse.ArgumentParser) -> list[argparse._SubParsersAction[argparse.ArgumentParser]]:

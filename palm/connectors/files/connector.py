@@ -88,10 +88,9 @@ class Files(FileConnector):
             never missing. With `""` among them, a row that has only delimiters is read instead of being skipped.
         columns: The column names for CSV files that have no header.
         select: The columns to read from Parquet files, such as `["id", "text"]`. Only for a source.
-        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
-            unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
-            of the route's first function. Columns without a hint are strings, except that a function that takes a
-            table gets numeric columns as numbers.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None, unless
+            the type is `str` and not `str | None`. By default, the types come from the payload type hint of the route's
+            first function.
         decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
             numbers that can be read in two ways, such as `1,250`.
         date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates

@@ -50,9 +50,8 @@ class Table(Connector):
     table rejects fails only its own message. If the table does not exist, it is created with a column for each field of
     the first results, using the column types of the source and of the function's type hints.
 
-    If the table is in the journal's database, rows are written in the journal's own transaction, so each result is
-    written exactly once. In another database, a write that is repeated after a crash changes nothing. For that, the
-    table needs `key`, a primary key that the results contain, or a unique text column `palm_id`, which PALM fills.
+    Each result is written exactly once. Outside the journal's database, that needs `key`, a primary key that the
+    results contain, or a unique text column `palm_id`, which PALM adds to a table that it creates.
 
     Without `key`, no existing row is ever changed. A result whose primary key is taken fails.
 

@@ -23,9 +23,7 @@ else:
 class Job(Generic[Result]):
     """A stream of messages sent along one route. Create it with `Client.job` and start it with `Client.submit`.
 
-    The results come from the iterator that `submit` returns. Closing or dropping a partly read iterator cancels the
-    job, so `break` does too, unless a variable still refers to the iterator. If you drop an unused iterator, the job
-    runs to completion and discards its results.
+    The results come from the iterator that `submit` returns.
 
     Example:
         job = client.job(lines, "words.count")

@@ -53,8 +53,8 @@ class _StoreBase:
 class Store(_StoreBase):
     """A server's replicated key-value store. Get it from `Client.store`, or from `self.store` in a server.
 
-    Keys are strings of up to 512 bytes, and values are bytes of up to 16 MiB. Operations on a key are linearizable:
-    each takes effect at one instant between its call and its return, even during a failover.
+    Keys are strings of up to 512 bytes, and values are bytes of up to 16 MiB. Operations on a key are linearizable,
+    even during a failover.
 
     Any operation can raise `StoreUnavailable` or `WaitTimeout` if the store does not answer in time. A write that times
     out may still take effect. A write that exceeds a limit, including that of 1 GiB for the whole store, raises

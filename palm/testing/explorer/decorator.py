@@ -59,21 +59,15 @@ def explore(
     """Run a test many times, injecting a fault at each point where its servers perform I/O or wait.
 
     The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
-    commits, requests, file operations, store operations, calls and awaits of the servers. For named jobs, the
-    first run also records each commit to the job journal, each read of input and each write of output. Each later run
-    injects one fault at one of the recorded operations, or changes the random timing. If time remains after every
-    single fault has been tried, the test is run with two faults at a time. The first failure is raised with an
-    explanation and a command that replays it.
+    operations of the servers. Each later run injects one fault at one of those operations, or two if time remains. The
+    first failure is raised with an explanation and a command that replays it.
 
     Args:
-        test: The test function, which may be `async`. When you call the decorator with options, as in
-            `@explore(budget_s=60)`, do not pass `test`.
+        test: The test function, which may be `async`.
         budget_s: The CPU time to spend on the test, in seconds, not counting set-up such as migrations. With
-            Hypothesis's `@given`, this time is divided among the generated examples. If you give no budget, the test
-            continues for up to 30 s in all, until each line that writes or sends has had a kill and a delay in some
-            example, and each request a refusal and a lost reply.
-        faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
-            `slow`, `refuse` and `lose-reply`. `crash` means `kill`, and `freeze` means `pause`.
+            Hypothesis's `@given`, this time is divided among the generated examples. If you give no budget, a slow test
+            continues for up to 30 s in all.
+        faults: The kinds of fault to inject. `crash` means `kill`, and `freeze` means `pause`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been
             tried.
         pause_s: How many seconds a `pause` or `slow` fault lasts. PALM considers a process dead once it has been

@@ -216,8 +216,7 @@ def function(
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
-    Stacked `palm.function` and `palm.rpc` decorators merge their options. If both set the same option, the outer one
-    wins, but it cannot turn off `at_most_once`.
+    Stacked `palm.function` and `palm.rpc` decorators merge their options.
 
     Args:
         given: The method, when the decorator is used without parentheses.
@@ -228,13 +227,12 @@ def function(
         max_backoff: The longest delay in seconds. By default it is 60 or `backoff`, whichever is larger.
         retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if `TimeoutError` itself
             is listed.
-        timeout: Seconds that one try may take. When the timeout expires, an `async def` function is cancelled and
-            a child process is killed. A `def` function cannot be interrupted, so its message fails and its late result
-            is discarded. If a function has still not returned after a further grace period, its instance is reported
-            as hung. The grace period equals the timeout, but is at least 5 and at most 60 seconds.
+        timeout: Seconds that one try may take. When the timeout expires, an `async def` function is cancelled and a
+            child process is killed. A `def` function cannot be interrupted, so its message fails and its late result is
+            discarded. If it is still running after as long again (at least 5 and at most 60 seconds), its instance is
+            reported as hung.
         at_most_once: Never rerun a message that may already have run. A message that may already have run fails with
-            `FateUnknown` instead.
-            This option affects every job that has the function on its route.
+            `FateUnknown` instead. This option affects every job that has the function on its route.
         concurrency: How many messages one instance processes at once. By default, `def` functions run one at a
             time and coroutines have no limit. With a concurrency above 1, a `def` function runs in threads and must be
             thread-safe.
