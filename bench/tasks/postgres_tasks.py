@@ -135,16 +135,22 @@ def _drain(system: str, url: str, etcd: str, total: int, report: Path) -> float:
             worker = start("-m", "palm", "run", f"{__name__}:Work", "--etcd", etcd, "--journal", url)
         else:
             worker = start("-m", "bench.harness.child", f"{__name__}:work_pgqueuer", f'{{"url": "{url}"}}')
-        give_up = time.monotonic() + ROUND_S
-        while not (report.exists() and report.read_text().endswith("\n")):
-            if worker.poll() is not None or time.monotonic() > give_up:
-                raise RuntimeError(f"{worker.args!r} did not finish the backlog; run it by hand to see why")
-            time.sleep(POLL_S)
+        rate = float(await_report(worker, report))
     if system == "PALM":
         with palm.Client(journal=url) as client:
             unfinished = client.tasks("waiting") + client.tasks("running") + client.tasks("failed")
             assert not unfinished, "a task has no stored result"
-    return float(report.read_text())
+    return rate
+
+
+def await_report(worker: subprocess.Popen[str], report: Path) -> str:
+    """Return the line that a worker writes to the file `report`."""
+    give_up = time.monotonic() + ROUND_S
+    while not (report.exists() and report.read_text().endswith("\n")):
+        if worker.poll() is not None or time.monotonic() > give_up:
+            raise RuntimeError(f"{worker.args!r} did not finish the backlog; run it by hand to see why")
+        time.sleep(POLL_S)
+    return report.read_text()
 
 
 def start_postgres(fleet: Fleet, folder: Path, *settings: str) -> str:
