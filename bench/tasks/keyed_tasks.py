@@ -46,7 +46,7 @@ class Workload(NamedTuple):
         return [[(key, position, sleep_s()) for position in range(self.tasks_per_key)] for key in range(self.keys)]
 
 
-WORKLOADS = {"one_key": Workload(1, 600, 0), "many_keys": Workload(100, 14, 1)}
+WORKLOADS = {"one_key": Workload(1, 400, 0), "many_keys": Workload(100, 14, 1)}
 SMOKE_WORKLOADS = {"one_key": Workload(1, 20, 0), "many_keys": Workload(5, 4, 0.05)}
 
 

@@ -2,7 +2,7 @@
 
 It uses libpq's pipeline mode through `psycopg.pq`. psycopg's own pipeline sends each statement as soon as it is added,
 and the server's idle timeout does not run in the middle of a pipeline, so a process that froze there would keep its
-locks. Here all statements are encoded first, and libpq sends them in one write unless they exceed 8 kB.
+locks. Here all statements are encoded first, and the last 8 kB of them are sent in one write.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ MAX_PREPARED = 300
 MAX_UNSENT_BYTES = 1 << 18
 """How much libpq gets before it must have sent it. It moves all unsent data for each statement that is added."""
 
+MAX_WRITE_BYTES = 8_192
+"""As soon as libpq has this much, it sends it, even in the middle of a statement."""
+
 MAX_UNANSWERED = 32
 """How many statements the server runs before it must send their answers. It would otherwise collect those of about 300,
 and a table with a slow trigger would look like a server that has frozen.
@@ -49,6 +52,13 @@ class _Command(NamedTuple):
     formats: Sequence[int] | None = None
     name: bytes = b""
     is_new: bool = False
+
+    @property
+    def size(self) -> int:
+        """An upper bound for the bytes of its messages."""
+        text_bytes = len(self.text) if self.is_new or not self.name else 0
+        values = self.values or ()
+        return 80 + text_bytes + 10 * len(values) + sum(map(len, filter(None, values)))
 
 
 class Pipeline:
@@ -169,15 +179,18 @@ class Pipeline:
         """Do the I/O of `_exchange`, as a generator for `Connection.wait`."""
         pgconn = self._raw.pgconn
         pgconn.enter_pipeline_mode()
-        unsent_bytes = 0
-        for number, command in enumerate(commands, 1):
-            if unsent_bytes > MAX_UNSENT_BYTES:
+        sizes = [command.size for command in commands]
+        unsent_bytes, left_bytes = 0, sum(sizes)
+        for number, (command, size) in enumerate(zip(commands, sizes, strict=True), 1):
+            begins_last_write = left_bytes < MAX_WRITE_BYTES <= left_bytes + unsent_bytes
+            if unsent_bytes > MAX_UNSENT_BYTES or begins_last_write:
                 yield from self._flush()
                 unsent_bytes = 0
             self._send(command)
             if number % MAX_UNANSWERED == 0:
                 pgconn.send_flush_request()
-            unsent_bytes += len(command.text) + sum(map(len, filter(None, command.values or ())))
+            unsent_bytes += size
+            left_bytes -= size
         pgconn.pipeline_sync()
         yield from self._flush()
         while not results or results[-1].status != ExecStatus.PIPELINE_SYNC:

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Callable, Collection
+from typing import Callable, Collection, NamedTuple
 
 from palm.core.route import Route
 from palm.errors import DeadlineExpired, DependencyFailed
+from palm.ports.journal import Row
 from palm.tasks.conditions import IS_UNDECIDED, decide
 from palm.tasks.notices import CHECK
 from palm.tasks.queries import Queries, query, together
@@ -51,6 +52,9 @@ _AFFECTED_KEYS = f"SELECT DISTINCT namespace, key FROM palm_tasks WHERE number I
 
 MAX_NEWEST_TASKS = 200
 
+MAX_PASSED_KEYS = 100
+"""Keeps `pass_keys` and the commit within one write of 8 kB, so that a process cannot freeze between them."""
+
 MAX_UNBLOCKED_TASKS = 32
 """How many tasks of one key are unblocked at once. This bounds the ready tasks that other keys' tasks queue behind."""
 
@@ -81,41 +85,105 @@ that task, whose own earlier run must have returned, the unblocked tasks, and th
 """
 
 _FOLLOWER = (
-    "SELECT next.number FROM palm_tasks AS task, palm_tasks AS next WHERE task.number = turn.number "
-    f"AND next.number = ({next_blocked('task.number')}) "
+    f"SELECT (SELECT next.number FROM palm_tasks AS next WHERE next.number = ({next_blocked('task.number')}) "
     "AND next.queue = task.queue AND next.name = task.name AND next.key_limit >= task.key_limit "
-    "AND next.key_holder IS NULL AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0) "
+    "AND next.key_holder IS NULL AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0)) "
+    "FROM palm_tasks AS task WHERE task.number = turn.number AND task.key_limit IS NOT NULL "
     f"AND task.unique_key IS NULL AND {_has_no_parents('task')}"
 )
 """The next task with the key of `turn`, if it cannot overtake that one when both are unblocked. A claim can skip a
 Django task because of its name, and a unique task because a transaction holds it.
 """
 
-_NEXT_IN_TURN = (
-    "WITH RECURSIVE turn (number, spare_slots, position) AS ("
-    f"SELECT task.number, ({SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number IN "
-    f"(SELECT ({next_blocked('0')}) FROM ({_AFFECTED_KEYS}) AS task) "
-    f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, position + 1 FROM turn "
-    f"WHERE number IS NOT NULL AND spare_slots > 0 AND position < {MAX_UNBLOCKED_TASKS}) "
-    f"SELECT number FROM turn WHERE spare_slots >= 0 UNION ALL {_AFFECTED_WITHOUT_KEY}"
+_HAS_ONLY_KEY = (
+    f"key || '' IS NOT NULL AND {_has_no_parents('task')} "
+    f"AND (SELECT task FROM {_EDGES} WHERE parent = task.number ORDER BY parent LIMIT 1) IS NULL "
+    "AND (SELECT task FROM palm_task_parents WHERE parent = task.number ORDER BY parent LIMIT 1) IS NULL"
 )
-"""The affected tasks without a key, and for each affected key the oldest blocked tasks that it has slots for. The cost
-does not depend on how many tasks wait for a key.
-"""
+"""`task` has a key, but neither parents nor dependents. The concatenation rules out the indexes by key."""
+
+_CHECKED = (
+    "is_blocked = CASE WHEN finished_at IS NOT NULL AND key IS NOT NULL THEN 1 ELSE is_blocked END, "
+    "is_watched = CASE WHEN key_holder IS NOT NULL THEN 1 WHEN finished_at IS NOT NULL THEN 0 "
+    "WHEN key IS NOT NULL THEN 1 ELSE is_watched END"
+)
+"""A finished task gives up its key, and is blocked again so that a replay has to wait for its turn."""
 
 
-def unchecked(tx: TaskTransaction, first: int, *, newest: bool = False) -> Queries[list[int]]:
-    """List the oldest tasks from row number `first` on that `advance` has yet to see, or else a few of the newest."""
+class PassedKeys(NamedTuple):
+    """The result of `pass_keys`: the tasks that need no more settling, and the `WAITING` of those it has unblocked."""
+
+    settled: set[int]
+    unblocked: list[Row]
+
+
+def unchecked(tx: TaskTransaction, first: int, *, newest: bool = False) -> Queries[dict[int, bool]]:
+    """List the oldest tasks from row number `first` on that `advance` has yet to see, or else a few of the newest.
+    The values say whether each has a key.
+    """
     order = f"DESC LIMIT {MAX_NEWEST_TASKS}" if newest else f"LIMIT {MAX_SWEEP_TASKS}"
     sql = (
-        "SELECT number FROM palm_tasks WHERE namespace = ? AND number >= ? AND (needs_check = 1 OR "
-        f"(is_watched = 1 AND finished_at IS NOT NULL)) ORDER BY number {order}"
+        "SELECT number, key IS NOT NULL AS has_key FROM palm_tasks WHERE namespace = ? AND number >= ? "
+        f"AND (needs_check = 1 OR (is_watched = 1 AND finished_at IS NOT NULL)) ORDER BY number {order}"
     )
-    return first_column((yield from query(sql, [tx.namespace, first])))
+    return {number: bool(has_key) for number, has_key in (yield from query(sql, [tx.namespace, first]))}
 
 
-def settle(transaction: Callable[[], AbstractContextManager[TaskTransaction]], numbers: Collection[int]) -> set[int]:
-    """Act on the state of these tasks, which have been added, replayed or finished. Returns those to settle next."""
+def pass_keys(tx: TaskTransaction, numbers: Collection[int]) -> Queries[PassedKeys]:
+    """Do the work of `settle` for up to `MAX_PASSED_KEYS` tasks, but skip those that have parents or dependents.
+
+    PostgreSQL takes several times as long to plan the statements of `advance` as to run them, whereas these two can
+    `reuse_plans`. They take the namespace's lock, so run them with `commits`. The caller announces the unblocked tasks.
+    """
+    to_check = f"SELECT number FROM palm_tasks AS task WHERE {_HAS_ONLY_KEY} AND number {{numbers}} {tx.skip_changing}"
+    check = f"UPDATE palm_tasks SET needs_check = 0, {_CHECKED} WHERE number {tx.is_among(to_check)}"
+    unblock = _unblock_sql(tx, "SELECT namespace, key FROM palm_tasks WHERE number {numbers}")
+    *_, checked, unblocked = yield [
+        *tx.locking_namespace(),
+        tx.with_numbers(f"{check} RETURNING number, finished_at IS NULL OR is_watched = 0", numbers),
+        tx.with_numbers(f"{unblock} RETURNING {WAITING}", numbers, *[tx.now] * 3),
+    ]
+    return PassedKeys({number for number, is_settled in checked if is_settled}, unblocked)
+
+
+def _unblock_sql(tx: TaskTransaction, keys: str, others: str = "") -> str:
+    """Return the statement that unblocks the oldest tasks for which each key has slots, and any `others`.
+
+    `keys` is a query for namespaces and keys, and `others` one for row numbers. The first three parameters are the
+    current time. The cost does not depend on how many tasks wait for a key.
+    """
+    oldest = f"SELECT ({next_blocked('0')}) FROM ({keys}) AS task"
+    in_turn = (
+        "WITH RECURSIVE turn (number, spare_slots, position) AS ("
+        f"SELECT task.number, ({SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number {tx.is_among(oldest)} "
+        f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, position + 1 FROM turn "
+        f"WHERE number IS NOT NULL AND spare_slots > 0 AND position < {MAX_UNBLOCKED_TASKS}) "
+        "SELECT number FROM turn WHERE spare_slots >= 0"
+    )
+    if others:
+        in_turn += f" UNION ALL {others}"
+    return (
+        "UPDATE palm_tasks SET is_blocked = 0, state = CASE WHEN not_before > ? THEN 'scheduled' ELSE 'ready' END, "
+        "due_at = CASE WHEN not_before > ? THEN not_before ELSE ? END WHERE is_blocked = 1 AND finished_at IS NULL "
+        f"AND {_has_no_parents('palm_tasks')} AND number {tx.is_among(in_turn)}"
+    )
+
+
+def settle(
+    transaction: Callable[[], AbstractContextManager[TaskTransaction]],
+    numbers: Collection[int],
+    with_keys: Collection[int] = (),
+) -> set[int]:
+    """Act on the state of these tasks, which have been added, replayed or finished. Returns those to settle next.
+
+    `with_keys` lists any of them that are known to have a key, which only saves time.
+    """
+    if 0 < len(with_keys) <= MAX_PASSED_KEYS:
+        with transaction() as tx:
+            tx.reuse_plans()
+            passed = tx.run(pass_keys(tx, with_keys), commits=True)
+            tx.notify_waiting(passed.unblocked)
+        numbers = set(numbers) - passed.settled
     if not numbers:
         return set()
     with transaction() as tx:
@@ -133,7 +201,8 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     run = partial(tx.defer_for_tasks, numbers=numbers)
     parent = "FROM palm_tasks AS parent WHERE parent.number = edge.parent"
     listed = listed_ids(tx.dialect, "task.after_ids")
-    tx.defer_namespace_lock()
+    for lock in tx.locking_namespace():
+        tx.raw.defer(*lock)
     run(
         "UPDATE palm_tasks SET needs_check = 2 "
         f"WHERE number IN (SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_changing})"
@@ -160,22 +229,12 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
         "UPDATE palm_tasks SET needs_check = 1 WHERE needs_check = 0 AND finished_at IS NULL "
         f"AND number IN (SELECT task FROM {_EDGES} WHERE parent IN ({_LOCKED} AND finished_at IS NOT NULL))"
     )
-    # A finished task gives up its key, and is blocked again so that a replay has to wait for its turn.
     run(
         "UPDATE palm_tasks SET after_ids = NULL, needs_check = CASE WHEN finished_at IS NULL AND EXISTS (SELECT 1 "
         f"FROM {_EDGES} AS edge WHERE task = palm_tasks.number AND NOT EXISTS (SELECT 1 {parent} AND is_watched = 1 "
-        "AND finished_at IS NULL)) THEN 1 ELSE 0 END, "
-        "is_blocked = CASE WHEN finished_at IS NOT NULL AND key IS NOT NULL THEN 1 ELSE is_blocked END, "
-        "is_watched = CASE WHEN key_holder IS NOT NULL THEN 1 WHEN finished_at IS NOT NULL THEN 0 "
-        "WHEN key IS NOT NULL THEN 1 ELSE is_watched END WHERE needs_check = 2 AND number {numbers}"
+        f"AND finished_at IS NULL)) THEN 1 ELSE 0 END, {_CHECKED} WHERE needs_check = 2 AND number {{numbers}}"
     )
-    tx.defer_for_tasks(
-        "UPDATE palm_tasks SET is_blocked = 0, state = CASE WHEN not_before > ? THEN 'scheduled' ELSE 'ready' END, "
-        "due_at = CASE WHEN not_before > ? THEN not_before ELSE ? END WHERE is_blocked = 1 AND finished_at IS NULL "
-        f"AND {_has_no_parents('palm_tasks')} AND number {tx.is_among(_NEXT_IN_TURN)}",
-        numbers,
-        *[tx.now] * 3,
-    )
+    tx.defer_for_tasks(_unblock_sql(tx, _AFFECTED_KEYS, _AFFECTED_WITHOUT_KEY), numbers, *[tx.now] * 3)
 
 
 def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:

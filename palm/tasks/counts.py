@@ -110,7 +110,7 @@ def _catch_up(table: TaskTable) -> None:
                 servers = [server for server in table.servers(raw) if not dispatchers[server]]
                 late_by_server = tx.run(together(*(blocking.past_deadline(tx, server) for server in servers)))
                 late = [number for numbers in late_by_server for number in numbers]
-                unchecked = tx.run(blocking.unchecked(tx, first)) if servers else []
+                unchecked = list(tx.run(blocking.unchecked(tx, first))) if servers else []
             if late:
                 with table.transaction() as tx:
                     unchecked += blocking.expire(tx, late)

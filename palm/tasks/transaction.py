@@ -135,13 +135,18 @@ class TaskTransaction:
         if self.dialect == "postgresql":
             self.raw.defer("SET LOCAL plan_cache_mode = force_custom_plan")
 
-    def defer_namespace_lock(self) -> None:
-        """Make the statements that are deferred next wait for other transactions that block or unblock tasks.
-
-        Only deferred statements may follow. Otherwise a frozen process could hold up the whole namespace.
-        """
+    def reuse_plans(self) -> None:
+        """Make PostgreSQL plan each prepared statement only once. It often expects to gain from planning again."""
         if self.dialect == "postgresql":
-            self.raw.defer("SELECT pg_advisory_xact_lock(?)", [crc32(self.namespace.encode()) + (1 << 40)])
+            self.raw.defer("SET LOCAL plan_cache_mode = force_generic_plan")
+
+    def locking_namespace(self) -> list[Statement]:
+        """Return the statements that wait for other transactions which block or unblock tasks.
+
+        They must be in the same request as the commit. Otherwise a frozen process could hold up the whole namespace.
+        """
+        lock = "SELECT pg_advisory_xact_lock(?)", [crc32(self.namespace.encode()) + (1 << 40)]
+        return [lock] if self.dialect == "postgresql" else []
 
     def fail(self, errors: Mapping[int, PalmError]) -> None:
         """End each of the tasks with its error, unless it has finished. The keys are row numbers."""

@@ -5,7 +5,7 @@ database to run it on.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -74,8 +74,8 @@ class TableDispatcher:
         with self.transaction() as tx:
             tx.run(self.roster.beat(tx, [], {}, [], {}))
 
-    def settle(self, numbers: list[int]) -> None:
-        blocking.settle(self.transaction, numbers)
+    def settle(self, numbers: Collection[int]) -> None:
+        blocking.settle(self.transaction, numbers, with_keys=numbers)
 
     def queue_snoozed(self) -> None:
         with self.transaction() as tx:

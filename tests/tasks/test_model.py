@@ -445,9 +445,9 @@ TestTasks.pytestmark = [
 @pytest.mark.long
 def test_model_finds_a_replay_that_takes_the_key_of_a_task_between_two_tries(monkeypatch: pytest.MonkeyPatch) -> None:
     occupants = "AND finished_at IS NULL AND is_blocked = 0 "
-    assert blocking._NEXT_IN_TURN.count(occupants) == 1
-    planted = blocking._NEXT_IN_TURN.replace(occupants, f"{occupants}AND (task.attempts = 0 OR state <> 'scheduled') ")
-    monkeypatch.setattr(blocking, "_NEXT_IN_TURN", planted)
+    assert blocking.SPARE_SLOTS.count(occupants) == 1
+    planted = blocking.SPARE_SLOTS.replace(occupants, f"{occupants}AND (task.attempts = 0 OR state <> 'scheduled') ")
+    monkeypatch.setattr(blocking, "SPARE_SLOTS", planted)
     as_in_ci = settings(TestTasks.settings, max_examples=CI_EXAMPLES, phases=[Phase.generate])
     with pytest.raises(AssertionError, match="was taken by"):
         run_state_machine_as_test(Tasks, settings=as_in_ci)

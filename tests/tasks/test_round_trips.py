@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm.journal.urls import open_journal
+from palm.tasks import blocking
 from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.outcomes import Finished
 from palm.tasks.dispatch.sweep_timer import SweepTimer
@@ -61,14 +62,14 @@ def test_idle_worker_takes_two_round_trips_for_a_heartbeat_and_none_for_a_sweep(
         (1, 1, 0.1, None, 1),
         (20, 1, 0.1, None, 0.5),
         (1, 8, 0.01, None, 0.1),
-        (1, 1, 0.01, "k", 5),
-        (1, 8, 0.01, "k", 5),
+        (1, 1, 0.01, "k", 1),
+        (1, 8, 0.01, "k", 1),
     ],
 )
 def test_round_trips_for_each_task_of_a_backlog(sim: Simulation, functions, slots, work_s, key, for_each_task) -> None:
     client = sim.client()
     for index in range(functions):
-        client.enqueue_many(f"front.f{index}", ["plain"] * (80 if slots == 1 or key else 4_000), key=key)
+        client.enqueue_many(f"front.f{index}", ["plain"] * (200 if slots == 1 or key else 4_000), key=key)
     sim.serve(plain_worker(functions, slots, work_s), name="front")
     starts, round_trips = measure(sim, 2)
     assert 0 < round_trips <= (starts + 1) * for_each_task
@@ -113,7 +114,7 @@ def test_postgresql_stores_and_claims_for_all_lanes_in_one_round_trip(request, f
                 _, *claimed = tx.run(together(dispatcher.claims.record(tx, outcomes, str), *claims), commits=True)
             outcomes = [Finished(claim, [b""], "-", 1, False) for of_lane in claimed for claim in of_lane]
             assert (len(outcomes), trips.count - before) == (40, 1)
-        assert trips.of(lambda: dispatcher.settle([1])) == 3
+        assert trips.of(lambda: blocking.settle(dispatcher.transaction, [1])) == 3
 
 
 @pytest.mark.parametrize("by_turn", [False, True])

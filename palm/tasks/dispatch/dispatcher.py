@@ -56,6 +56,7 @@ from palm.tasks import blocking, notices
 from palm.tasks.dispatch.claim_log import log_started, log_succeeded
 from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.dispatch.clock_check import ClockCheck
+from palm.tasks.dispatch.handover import Handover
 from palm.tasks.dispatch.held_claims import HeldClaims
 from palm.tasks.dispatch.hung_parents import HungParents
 from palm.tasks.dispatch.inbox import Inbox
@@ -497,6 +498,7 @@ class Dispatcher:
 
         # The transaction has committed.
         self._progress.forget(stored)
+        self._settler.with_keys.update(outcome.claim.number for outcome in outcomes if outcome.claim.key is not None)
         self._held.on_stored()  # before `_accept`, which may add outcomes
         if self._django:
             self._django.on_stored(outcomes)
@@ -540,8 +542,10 @@ class Dispatcher:
         has_crash = has_suspect or Crashed in map(type, outcomes)
         may_queue_tasks = has_crash or self._must_scan or self._due_timer.due_at <= tx.now
         if not may_queue_tasks:  # the usual case, in which the claims need not wait for any answer
-            to_settle, claimed = tx.run(together(record, self._claim_for(tx, offers)), commits=is_simple)
-            return to_settle, claimed
+            handover = Handover(tx, self._lanes, outcomes if is_simple else [], offers)
+            parts = record, handover.pass_keys(), self._claim_for(tx, offers)
+            to_settle, _, claimed = tx.run(together(*parts), commits=is_simple)
+            return handover.finish(to_settle, claimed), claimed
         to_settle = tx.run(record)
         if has_suspect:
             tx.run(self._claims.release_suspect(tx))

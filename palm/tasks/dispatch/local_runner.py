@@ -22,6 +22,7 @@ from palm.runtime.run_queue import SlotRequest
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks.async_limit import MAX_ASYNC_TASKS
+from palm.tasks.dispatch.ended_keys import MIN_RUNNING_TASKS, EndedKeys
 from palm.tasks.dispatch.outcomes import (
     Claim,
     ClaimId,
@@ -128,6 +129,12 @@ class _LaneState:
             return False
         return self.pace.prefetch_ns > 0 or not self.options.shares_process
 
+    @property
+    def may_hand_over(self) -> bool:
+        """Whether a `Handover` can claim the lane's next task."""
+        is_plain = not (self.is_once or self.capacity.rate or self.options.name_of)
+        return is_plain and len(self.lane.queue.route) == 1
+
     def messages(self, slots: int) -> int:
         return slots * (self.capacity.batch or 1)
 
@@ -157,6 +164,7 @@ class LocalRunner:
         """The messages whose functions have timed out and not returned, with the claim once that was reported."""
         self._streaks: dict[str, int] = {}
         self._rate_use = RateUse()
+        self._ended_keys = EndedKeys(self._host, self._end_with_keys)
         self._next_sequence = 0
         self._invoke_ids = count(_FIRST_INVOKE_ID)
         self._reserved_since: int | None = None
@@ -248,6 +256,7 @@ class LocalRunner:
     def stop(self) -> None:
         """Start nothing more, and ignore further outcomes."""
         self._is_stopped = True
+        self._ended_keys.flush()
         self._want({})
         for state in self._lanes.values():
             self._undo_parked(state)
@@ -556,10 +565,27 @@ class LocalRunner:
             failures = [outcome for outcome in outcomes if type(outcome) is Failed and outcome.is_fault]
         self._count_failures(state.lane.target.function, failures, ran)
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
-        self._end(outcomes)
+        if all(type(outcome) is Finished and outcome.claim.key is not None for outcome in outcomes):
+            # If the lane has ready tasks, the free slot leads to a transaction anyway.
+            is_urgent = state.is_once or state.lane in self._wanted
+            self._ended_keys.add(outcomes, may_wait=not is_urgent and len(self._claims) >= MIN_RUNNING_TASKS)
+        else:
+            self._end(outcomes)
         self._update_affected(state)
         if ran and not self._waits_for_loop(state):
             self._offer(state, 0)
+
+    def _end_with_keys(self, outcomes: Sequence[Outcome]) -> None:
+        """Pass on the outcomes, together with the slots that are free now for the next tasks of their keys."""
+        self.outcomes.extend(outcomes)
+        # A lane whose tasks have a `limit` takes turns, for which a `Handover` has too few round trips.
+        lanes = (outcome.claim.lane for outcome in outcomes if not outcome.claim.limit)
+        wanted = self._wanted
+        more = {lane: False for lane in lanes if lane not in wanted and self._lanes[lane].may_hand_over}
+        if more and not self._is_draining and not self._is_stopped:
+            self._want({**wanted, **more})
+            self._want(wanted)
+        self._wake()
 
     def on_overdue(self, sequences: Sequence[int], *, is_running: bool) -> None:
         if is_running:

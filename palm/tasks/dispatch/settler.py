@@ -20,6 +20,8 @@ class Settler:
     def __init__(self, server: str, transaction: Callable[[], AbstractContextManager[TaskTransaction]]) -> None:
         self._server = server
         self._transaction = transaction
+        self.with_keys: set[int] = set()
+        """Those of the tasks for the next `work` that are known to have a key."""
         self._check_from: int | None = None
         """The row number from which there may be tasks to settle, or None if there are none."""
         self._undecided_from = 0
@@ -57,15 +59,16 @@ class Settler:
 
     def work(self, numbers: Collection[int]) -> None:
         """Settle these tasks, whose outcomes were just stored, and do a batch of each kind of other work."""
+        with_keys, self.with_keys = self.with_keys, set()
         if numbers or self._has_tasks_to_find:
-            self._settle(numbers)
+            self._settle({number: number in with_keys for number in numbers})
         if self._must_delete:
             with self._transaction() as tx:
                 self._must_delete = self._expiry.delete(tx)
 
-    def _settle(self, numbers: Collection[int]) -> None:
+    def _settle(self, has_key: dict[int, bool]) -> None:
         """Act on the state of these tasks, and on one batch each of the unchecked and the late tasks."""
-        unchecked: list[int] = []
+        unchecked: dict[int, bool] = {}
         late: list[int] = []
         if self._has_tasks_to_find:
             with self._transaction() as tx:
@@ -74,12 +77,12 @@ class Settler:
                     late = tx.run(find_late)
                 else:
                     unchecked, late = tx.run(together(blocking.unchecked(tx, self._check_from), find_late))
-                numbers = {*numbers, *unchecked, *blocking.expire(tx, late)}
+                has_key = dict.fromkeys(blocking.expire(tx, late), False) | has_key | unchecked
                 if len(unchecked) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
-                    numbers.update(tx.run(blocking.unchecked(tx, unchecked[-1], newest=True)))
-        blocking.settle(self._transaction, numbers)
+                    has_key |= tx.run(blocking.unchecked(tx, max(unchecked), newest=True))
+        blocking.settle(self._transaction, has_key, [number for number in has_key if has_key[number]])
         # After a full batch there may be more, which waits for the next iteration so that tasks can start meanwhile.
-        self._check_from = unchecked[-1] + 1 if len(unchecked) == MAX_SWEEP_TASKS else None
+        self._check_from = max(unchecked) + 1 if len(unchecked) == MAX_SWEEP_TASKS else None
         if len(late) == MAX_SWEEP_TASKS:
             self._late_servers = self._late_servers or [self._server]
         elif self._late_servers:
