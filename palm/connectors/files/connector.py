@@ -61,13 +61,10 @@ class Files(FileConnector):
     """Files on a local disk or at an fsspec URL such as `s3://bucket/key`, as the source or sink of a named job.
 
     As a source, it reads the matching files in the order of their names, and sends each record as a message. Rows of
-    CSV and Parquet files become JSON objects. A record that cannot be parsed is counted as a failed message, and the
-    other records are unaffected. Blank lines are skipped. Of a Delta Lake table, it reads the current files, which
-    needs the extra `delta`.
+    CSV and Parquet files become JSON objects, and blank lines are skipped. A record that cannot be parsed fails alone.
 
-    As a sink, it writes one file when the job ends. If the path contains `{id}`, the sink instead writes one file for
-    each batch of results while the job runs. With `{id}` and `format="whole"`, the sink writes one file for each
-    result. A file never appears partly written.
+    As a sink, it writes one file when the job ends, or if the path contains `{id}`, one for each batch of results. With
+    `format="whole"`, that is one for each result. A file never appears partly written.
 
     Args:
         path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a

@@ -48,7 +48,7 @@ class Table(Connector):
 
     Each result becomes a row, and the fields of a JSON object go into the columns of the same names. A result that the
     table rejects fails only its own message. If the table does not exist, it is created with a column for each field of
-    the first results, using the column types of the source and of the function's type hints.
+    the first results.
 
     Each result is written exactly once. Outside the journal's database, that needs `key`, a primary key that the
     results contain, or a unique text column `palm_id`, which PALM adds to a table that it creates.

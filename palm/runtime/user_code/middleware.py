@@ -40,12 +40,10 @@ Function = Callable[[Any], Any]
 def middleware(method: F, /) -> F:
     """Mark a method as middleware, which runs around every function of its server for each message.
 
-    The middleware method receives a `ServerCall`. Code before the middleware's `yield` runs before the server function,
-    and code after the `yield` runs when the function has finished. If the function raises, exceeds its timeout or
-    returns a result that cannot be sent, the `yield` raises an exception. A middleware method without a `yield` only
-    runs before the function. To reject a message, raise `palm.Forbidden`. Middleware methods run in order of
-    definition, base classes first. A middleware method may be `async def` only if all functions of the server are async
-    too.
+    The middleware method receives a `ServerCall`, and the server function runs at its `yield`, or afterwards if there
+    is none. If the function raises, exceeds its timeout or returns a result that cannot be sent, the `yield` raises an
+    exception. To reject a message, raise `palm.Forbidden`. Middleware methods run in order of definition, base classes
+    first. A middleware method may be `async def` only if all functions of the server are async too.
 
     Args:
         method: The method to use as middleware. Clients cannot call this method.

@@ -95,7 +95,7 @@ class ModelMachine(PalmMachine):
         palm_at_most_once: If True, the functions in `calls` get the option `at_most_once` and no `retries`, so that
             PALM never runs one again for the same call.
         palm_delayed: The names of the servers from `palm_setup` whose writes are slowed and delayed like those of
-            `server`, so that their races show. The default, None, means all. They are never killed or frozen.
+            `server`. The default, None, means all.
         palm_durations: The durations after which things expire, as seconds or `timedelta`. If there are any, the
             examples wait for them, and a model's method with a parameter `now` gets the `time.time()` of its call.
             Such a method is refused without them.
