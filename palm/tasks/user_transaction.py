@@ -1,11 +1,12 @@
 """Enqueues tasks on an application's PostgreSQL connection, so that they commit or roll back with its transaction.
 
-The module needs only the connection's `cursor()`, with `%s` placeholders. Exceptions from the database driver propagate
-unchanged, so that the application can handle them, for example by retrying its transaction.
+The connection is a session or connection of SQLAlchemy, or has a `cursor()` with `%s` placeholders. Their exceptions
+propagate unchanged, so that the application can handle them, for example by retrying its transaction.
 """
 
 from __future__ import annotations
 
+from inspect import iscoroutinefunction
 from typing import Any, Generator, Iterator, Mapping, Sequence
 
 from palm.errors import BadRequest
@@ -13,6 +14,16 @@ from palm.journal.replication import AWAIT_STANDBYS, checking_commits
 from palm.ports.journal import Row
 from palm.tasks.insertion import Insertion
 from palm.tasks.operations import PreparedTasks, TaskOperations
+from palm.tasks.sqlalchemy_cursor import SqlAlchemyCursor
+
+_BLOCKING = (
+    "a blocking connection: an SQLAlchemy session or connection, or one of psycopg or psycopg2 "
+    "(with an async one, await AsyncClient.enqueue)"
+)
+_ASYNC = (
+    "an async connection: an SQLAlchemy session (AsyncSession) or AsyncConnection, also on asyncpg, "
+    "or a psycopg.AsyncConnection (with a blocking one, call Client.enqueue)"
+)
 
 _Step = tuple[str, Sequence[Sequence[Any]], list[Row] | None]
 """An SQL statement, its rows of parameters and, for a query, the list that receives its result."""
@@ -32,24 +43,24 @@ def create_tables(operations: TaskOperations) -> None:
 
 
 def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
-    ids: list[str] = []
-    with (
-        _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor,
-        checking_commits(prepared.connection, operations.table.journal.url),  # it may be in autocommit mode
-    ):
-        for sql, rows, found in _statements(operations, prepared, cursor, ids):
-            if found is None:
-                cursor.executemany(sql, rows)
-            else:
-                cursor.execute(sql, *rows)
-                found += map(_as_tuple, cursor.fetchall())
-    return ids
+    connection = prepared.connection
+    if _is_of_sqlalchemy(connection) and not iscoroutinefunction(connection.commit):
+        if _is_session(connection):
+            connection = connection.connection()
+        return _enqueue_with_sqlalchemy(connection, operations, prepared)
+    with _cursor(connection, "__enter__", _BLOCKING) as cursor:
+        return _enqueue_with_cursor(connection, cursor, operations, prepared)
 
 
 async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
+    connection = prepared.connection
+    if _is_of_sqlalchemy(connection) and iscoroutinefunction(connection.commit):
+        if _is_session(connection):
+            connection = await connection.connection()
+        return list(await connection.run_sync(_enqueue_with_sqlalchemy, operations, prepared))
     ids: list[str] = []
-    async with _cursor(prepared.connection, "__aenter__", "a psycopg.AsyncConnection") as cursor:
-        with checking_commits(prepared.connection, operations.table.journal.url):
+    async with _cursor(connection, "__aenter__", _ASYNC) as cursor:
+        with checking_commits(connection, operations.table.journal.url):
             for sql, rows, found in _statements(operations, prepared, cursor, ids):
                 if found is None:
                     await cursor.executemany(sql, rows)
@@ -59,13 +70,40 @@ async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[
     return ids
 
 
+def _enqueue_with_sqlalchemy(connection: Any, operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
+    cursor = SqlAlchemyCursor(connection)
+    return _enqueue_with_cursor(connection.connection.driver_connection, cursor, operations, prepared)
+
+
+def _enqueue_with_cursor(
+    connection: Any, cursor: Any, operations: TaskOperations, prepared: PreparedTasks
+) -> list[str]:
+    ids: list[str] = []
+    with checking_commits(connection, operations.table.journal.url):  # it may be in autocommit mode
+        for sql, rows, found in _statements(operations, prepared, cursor, ids):
+            if found is None:
+                cursor.executemany(sql, rows)
+            else:
+                cursor.execute(sql, *rows)
+                found += map(_as_tuple, cursor.fetchall())
+    return ids
+
+
+def _is_of_sqlalchemy(connection: Any) -> bool:
+    return _is_session(connection) or hasattr(connection, "exec_driver_sql")
+
+
+def _is_session(connection: Any) -> bool:
+    """A scoped session is not a `Session`, but has its methods."""
+    return hasattr(connection, "get_bind")
+
+
 def _cursor(connection: Any, method: str, expected: str) -> Any:
-    cursor = connection.cursor() if callable(getattr(connection, "cursor", None)) else None
+    is_asyncpg = hasattr(connection, "fetchval")  # whose `cursor()` takes a query
+    cursor = connection.cursor() if callable(getattr(connection, "cursor", None)) and not is_asyncpg else None
     if not hasattr(cursor, method):
-        raise BadRequest(
-            f"connection is of type {type(connection).__name__}; this client needs {expected} "
-            "(with SQLAlchemy, pass session.connection().connection.driver_connection)"
-        )
+        given = f"{type(connection).__module__.partition('.')[0]}.{type(connection).__name__}"
+        raise BadRequest(f"connection is of type {given}; this client needs {expected}")
     return cursor
 
 

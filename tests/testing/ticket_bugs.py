@@ -35,7 +35,7 @@ NO_BUG = "No bug"
 BUGS = {
     "No row lock": Bug("FROM hall FOR UPDATE", "FROM hall", "a seat was sold twice", "order"),
     "Enqueue after the commit": Bug(
-        f"{_ENQUEUE}, connection=db.connection.driver_connection){_NEXT_LINE}db.commit()",
+        f"{_ENQUEUE}, connection=db){_NEXT_LINE}db.commit()",
         f"db.commit(){_NEXT_LINE}{_ENQUEUE})",
         "an order was not charged",
         "order",

@@ -51,7 +51,7 @@ class Tickets(palm.RegisteredServer):
             db.execute(text("UPDATE hall SET free_seats = :left"), {"left": free_seats - order.seats})
             charge = {"id": order.id, "cents": order.seats * PRICE_CENTS}
             db.execute(text("INSERT INTO orders VALUES (:id, :cents)"), charge)
-            self.enqueue("tickets.charge", order.id, connection=db.connection.driver_connection)
+            self.enqueue("tickets.charge", order.id, connection=db)
             db.commit()
         return True
 

@@ -158,7 +158,7 @@ def run(sql):
 """
 
 PALM_TASKS = """
-import palm, socket
+import palm, socket, sqlalchemy.orm
 
 no_etcd = socket.create_server(("127.0.0.1", 0))
 client = palm.Client(f"127.0.0.1:{{no_etcd.getsockname()[1]}}", journal={url!r})
@@ -173,6 +173,14 @@ def apart():
 def together():
     with transaction() as db:
         client.enqueue("search.index", add_order(db), connection=db)
+
+engine = sqlalchemy.create_engine({url!r}.replace("://", "+psycopg://"))
+
+@view
+def in_session():
+    with sqlalchemy.orm.Session(engine) as session:
+        client.enqueue("search.index", add_order(session.connection().connection.driver_connection), connection=session)
+        session.commit()
 """
 
 DJANGO = """
@@ -318,4 +326,4 @@ def test_palm_task_is_early_unless_it_is_enqueued_through_the_requests_connectio
     shop = SHOP + (ON_POSTGRES + PALM_TASKS).format(url=postgres_url)
     checked = check(tmp_path, shop=shop, test_shop=TESTS)
     assert checked.titles == ["question: early message in POST /apart"], checked
-    assert "Checked 2 of 2 endpoints" in checked.summary, checked
+    assert "Checked 3 of 3 endpoints" in checked.summary, checked
