@@ -23,6 +23,7 @@ from palm.tasks import counts, explanations, waits, workers
 from palm.tasks.awaited_retries import AwaitedRetries, awaited_retries, retry_fields
 from palm.tasks.counts import Backlog, ErrorGroup
 from palm.tasks.explanations import Holder
+from palm.tasks.limit_use import LimitWait, limit_waits
 from palm.tasks.names import is_django_server
 from palm.tasks.records import TaskInfo
 from palm.tasks.schedules import Schedule, Schedules, missing_functions_of
@@ -70,6 +71,7 @@ class JournalView(NamedTuple):
     oldest_waits_s: Mapping[str, float] = {}
     """For each server that has one, how long its oldest task that is due and free to run has waited."""
     retries: Sequence[AwaitedRetries] = ()
+    limit_waits: Sequence[LimitWait] = ()
     namespace: str = "palm"
     servers_with_only_dependents: Collection[str] = ()
     """The servers whose `faults` would all fail again at once, because their parents are still failed."""
@@ -89,6 +91,10 @@ class JournalView(NamedTuple):
     def is_up(self) -> bool:
         return not self.error and self.silent_s < DOWN_AFTER_S
 
+    def limits_of(self, server: str) -> list[str]:
+        """Describe the limits for which the server's tasks are waiting."""
+        return [wait.text for wait in self.limit_waits if wait.server == server]
+
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
@@ -100,6 +106,7 @@ class JournalView(NamedTuple):
             "task_counts": [
                 backlog._asdict()
                 | {"oldest_wait_s": self.oldest_waits_s.get(backlog.server, 0.0)}
+                | {"limits": self.limits_of(backlog.server)}
                 | retry_fields(backlog, retries)
                 for backlog in self.backlogs
             ],
@@ -197,6 +204,7 @@ class JournalWatch:
                 jobs = named_jobs.list()
                 faults, last_failures = self._read_faults()
                 has_django = any(is_django_server(backlog.server) for backlog in backlogs)
+                busy = [backlog.server for backlog in backlogs if backlog.waiting or backlog.delayed]
                 view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
@@ -212,6 +220,7 @@ class JournalWatch:
                     faults=faults,
                     servers_with_only_dependents=self._read_dependents(list(faults), failures, backlogs),
                     oldest_waits_s=waits.oldest_waits_s(table),
+                    limit_waits=limit_waits(table, busy) if busy else (),
                     namespace=table.namespace,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                     job_problems=find_problems(journal, table.namespace, jobs, self._view.job_problems),

@@ -116,6 +116,7 @@ function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed =
   return (counts.length || schedules.length) && [heading("Tasks", `finished tasks count until they expire${journalAge()}`), rows.length && table(columns, rows),
     ...(names.length ? [h("h3", "Django tasks"), table({task: "", ...STATE_COLUMNS}, nameRows), showAll("task names", names)] : []),
     ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
+    ...counts.flatMap(backlog => backlog.limits).map(limit => h("p.note", `Limit: ${limit}.`)),
     ...retriesView(counts.flatMap(backlog => backlog.retries).sort((a, b) => b.tasks - a.tasks)),
     ...searchView(), ...errorGroupsView(groups, groupCount, total("failed")), ...taskTable("Failed tasks", failed, total("failed"),
       `palm tasks ls --state failed --limit ${total("failed", "cancelled")}`),

@@ -485,6 +485,7 @@ TENANT_LIMITS: Migration = (
         expires_at DOUBLE PRECISION NOT NULL,
         PRIMARY KEY (namespace, target, key)
     )""",
+    "CREATE INDEX palm_key_rates_by_expiry ON palm_key_rates (namespace, target, expires_at)",
     {"postgresql": [_grant_like_tasks("palm_key_rates")]},
 )
 

@@ -138,13 +138,8 @@ def unrecorded_parents(tx: TaskTransaction) -> list[Row]:
 
 
 def keep_if_running(tx: TaskTransaction, numbers: Collection[int]) -> None:
-    """Make a deletion keep each task's row, if its function is running and an undecided task must wait for that."""
-    has_undecided_child = (
-        "EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent = palm_tasks.number "
-        f"AND (SELECT {IS_UNDECIDED} FROM palm_tasks WHERE number = edge.task))"
-    )
-    sql = f"UPDATE palm_tasks SET is_watched = 1 WHERE holder IS NOT NULL AND {has_undecided_child}"
-    tx.for_tasks(f"{sql} AND number {{numbers}}", numbers)
+    """Make a deletion keep each task's row while its function runs, for a `limit` and for the tasks with `when`."""
+    tx.for_tasks("UPDATE palm_tasks SET is_watched = 1 WHERE holder IS NOT NULL AND number {numbers}", numbers)
 
 
 def _update(

@@ -10,6 +10,7 @@ from palm.runtime.client.running_jobs import duration_text
 from palm.tasks.async_limit import limit_message
 from palm.tasks.commands import palm_command
 from palm.tasks.counts import Backlog
+from palm.tasks.limit_use import Limits, declared_limits, held_slots, limit_waits, rate_text, slots_text
 from palm.tasks.pauses import holding_pauses
 from palm.tasks.records import (
     SCHEDULE_KEY,
@@ -20,6 +21,7 @@ from palm.tasks.records import (
 )
 from palm.tasks.states import is_deleted
 from palm.tasks.table import TaskTable, server_of
+from palm.tasks.transaction import TaskTransaction
 from palm.tasks.workers import functions_at_limit, has_dispatcher, missing_functions
 
 MAX_HOLDERS = 50
@@ -63,6 +65,8 @@ def explain(table: TaskTable, info: TaskInfo, *, names_journal: bool = True) -> 
     [server], now = table.look_up(info.id, "server"), time.time()
     if not has_dispatcher(table, server):
         return no_dispatcher_message(table, server, names_journal=names_journal)
+    if info.due_at is not None and (reason := _why_paced(table, info)):
+        return reason
     if info.due_at is not None and info.due_at > now:
         wait = duration_text(round(info.due_at - now))
         if info.tries:
@@ -72,10 +76,7 @@ def explain(table: TaskTable, info: TaskInfo, *, names_journal: bool = True) -> 
         return reason
     if info.state == "running" and info.started_at is not None:
         return f"it has been running for {duration_text(max(0, round(now - info.started_at)))}"
-    return (
-        "no dispatcher has claimed it yet. Either the workers cannot reach the registry (etcd), or "
-        f"server {server!r} is busy or has just died, or another server on the route is missing (see `palm why`)"
-    )
+    return _unclaimed_message(server)
 
 
 def explain_backlog(table: TaskTable, backlog: Backlog) -> str:
@@ -85,8 +86,20 @@ def explain_backlog(table: TaskTable, backlog: Backlog) -> str:
     paused = [target for target in table.paused() if target.partition(".")[0] in ("", backlog.server)]
     running = f"{backlog.dispatchers} dispatcher{'s are' if backlog.dispatchers > 1 else ' is'} running"
     pauses = [paused_message(table, target) for target in paused]
-    limits = map(limit_message, functions_at_limit(table, backlog.server))
+    limits = [wait.text for wait in limit_waits(table, [backlog.server])]
+    limits += map(limit_message, functions_at_limit(table, backlog.server))
     return "; ".join([running, *pauses, *limits, *missing_functions(table, backlog.server).values()])
+
+
+def _why_paced(table: TaskTable, info: TaskInfo) -> str:
+    with table.journal.transaction(read_only=True) as raw:
+        is_paced, key, rate, *lane = table.find(
+            raw, info.id, "paced_until = due_at, key, key_rate, queue, resume_stage"
+        )
+        if not is_paced:
+            return ""
+        tx = TaskTransaction(raw, table.journal.dialect, table.namespace)
+        return rate_text(Lane(*lane).target, key, rate, tx.run(declared_limits(tx.namespace)))
 
 
 def _why_held(table: TaskTable, info: TaskInfo) -> str:
@@ -123,7 +136,25 @@ def _why_unclaimed(table: TaskTable, info: TaskInfo, lane: Lane) -> str:
         return limit_message(str(lane.target))
     if targets := holding_pauses(paused, lane, info.name, is_whole=True):
         return f"it is held if its stages are sent as messages, because {paused_message(table, targets[0])}"
-    return missing_functions(table, server_of(info)).get(info.route, "")
+    return missing_functions(table, server_of(info)).get(info.route) or _why_limited(table, lane)
+
+
+def _why_limited(table: TaskTable, lane: Lane) -> str:
+    with table.journal.transaction(read_only=True) as raw:
+        tx = TaskTransaction(raw, table.journal.dialect, table.namespace)
+        limit = tx.run(declared_limits(tx.namespace)).get(lane.target, Limits()).limit
+        if not limit:
+            return ""
+        held = tx.run(held_slots(tx.namespace, lane.target))
+    text = slots_text(lane.target, limit, held)
+    return text if held >= limit else f"{_unclaimed_message(lane.target.server)}; {text}"
+
+
+def _unclaimed_message(server: str) -> str:
+    return (
+        "no dispatcher has claimed it yet. Either the workers cannot reach the registry (etcd), or "
+        f"server {server!r} is busy or has just died, or another server on the route is missing (see `palm why`)"
+    )
 
 
 def no_dispatcher_message(table: TaskTable, server: str, *, names_journal: bool = True) -> str:

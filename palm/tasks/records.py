@@ -203,6 +203,11 @@ def decode_tries(history: str) -> tuple[TaskTry, ...]:
     return tuple(TaskTry(at, instance, _error_from(fields), *rest[:1]) for at, instance, fields, *rest in entries)
 
 
+def is_users_key(key: str | None) -> bool:
+    """Whether a task has a `key`, apart from the one that keeps the runs of a schedule from overlapping."""
+    return key is not None and not key.startswith(SCHEDULE_KEY)
+
+
 def key_text(key: str) -> str:
     name = key.removeprefix(SCHEDULE_KEY)
     return f"the key {key!r}" if name == key else f"the turn of schedule {name!r}"

@@ -22,7 +22,7 @@ from palm.messaging.payloads import encoded_payload
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect
-from palm.runtime.user_code.declarations.options import per_second
+from palm.runtime.user_code.declarations.options import MAX_LIMIT, per_second
 from palm.tasks.enqueuers import Enqueuers, current_enqueuers
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
@@ -51,9 +51,6 @@ Statement = tuple[str, Sequence[Sequence[Any]]]
 """An SQL statement and the rows of parameters to pass to `executemany`."""
 
 MAX_AFTER = 100_000
-
-MAX_LIMIT = 10_000
-"""The highest `limit`. Each task that ends makes the journal count the running tasks of its key."""
 
 _DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE number = {number_of('?')} AND id || '' = ? AND {IS_PAST_KEEP}"
 """It compares the id again, because a concurrent deletion may rename the row."""

@@ -95,14 +95,15 @@ def _decode(
 
 
 class Roster:
-    """One dispatcher's view of the others."""
+    """One dispatcher's view of the others. It publishes the `limits` of its functions, for `palm why`."""
 
-    def __init__(self, server: str, dispatcher: str, machine: str) -> None:
+    def __init__(self, server: str, dispatcher: str, machine: str, limits: Mapping[str, object] = {}) -> None:
         self.others: Mapping[str, Member] = {}
         """The other dispatchers by id. The mapping is replaced, never changed, so other threads may read it."""
         self._server = server
         self._dispatcher = dispatcher
         self._machine = machine
+        self._limits = json.dumps(limits)
         self._observed_at = -inf
         self._silences: dict[str, tuple[float, float]] = {}
         """For each other dispatcher, the stored time of its last heartbeat, and for how long no new one was seen."""
@@ -161,8 +162,8 @@ class Roster:
         if not was_listed:
             tx.raw.defer(
                 "INSERT INTO palm_dispatchers (seen_at, claimable, failing, missing, id, namespace, server, functions, "
-                "machine) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                [*values, tx.namespace, self._server, json.dumps(sorted(functions)), self._machine],
+                "machine, limits) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                [*values, tx.namespace, self._server, json.dumps(sorted(functions)), self._machine, self._limits],
             )
         now, before = time.monotonic(), self._silences
         # A long gap between this dispatcher's own heartbeats means that the journal has stalled, perhaps for all.

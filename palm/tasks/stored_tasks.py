@@ -8,11 +8,11 @@ from palm.core.route import Route
 from palm.payloads.declared import StringForm
 from palm.tasks.failed_stage import current_stage
 from palm.tasks.records import (
-    SCHEDULE_KEY,
     TaskInfo,
     TaskTry,
     decode_error,
     decode_tries,
+    is_users_key,
     parse_queue,
 )
 from palm.tasks.requests import FOREVER_S
@@ -80,7 +80,6 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
     if row.state == "done" and row.started_at is not None:
         tries += (TaskTry(row.finished_at or 0, row.dispatcher, None, row.started_at),)
     will_be_deleted = row.finished_at is not None and row.keep_s < FOREVER_S
-    has_users_key = row.key is not None and not row.key.startswith(SCHEDULE_KEY)
     error = None if row.error is None else decode_error(row.error)
     return TaskInfo(
         id=row.id,
@@ -95,7 +94,7 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
         attempts=row.attempts,
         error=error,
         tries=tries,
-        key=row.key if has_users_key else None,
+        key=row.key if is_users_key(row.key) else None,
         start_by=row.start_by,
         is_blocked=bool(row.is_blocked) and row.finished_at is None,
         name=row.name,

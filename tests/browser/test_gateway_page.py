@@ -442,6 +442,15 @@ def test_replay_button_resumes_a_pipeline_and_asks_before_it_takes_a_risk(browse
         assert client.task("cancelled").state == "failed" and tab.evaluate("window.pwned") is None
 
 
+def test_page_names_the_limit_for_which_tasks_wait(opened: Open, tmp_path: Path) -> None:
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made, Client(made.endpoint, journal=journal) as client:
+        made.serve("--journal", journal)
+        client.enqueue_many("letters.echo", [b"1", b"2"], key=MARKUP, key_rate="1/h")
+        tab = opened(gateway(made, "--journal", journal).url)
+        expect(tab.locator("#tasks")).to_contain_text("its key_rate of 1/h at letters.echo", timeout=30_000)
+
+
 @pytest.mark.sample("read")
 @pytest.mark.parametrize("token", ["read", "operator"])
 def test_page_of_one_task_follows_it_and_shows_its_payload_only_to_an_operator(

@@ -19,6 +19,7 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 from palm.runtime.client.survey import InstanceStatus
 from palm.tasks.counts import Backlog
+from palm.tasks.limit_use import LimitWait
 from palm.testing import Simulation, simulate
 from palm.wire.monitoring import InstanceReport
 from tests.core.nodes import published
@@ -379,3 +380,12 @@ def test_long_wait_is_blamed_on_a_rate_only_if_that_is_the_limit(rate: float, ru
             [problem] = dashboard.after(1.1, journal)["problems"]
             assert ("`rate` of a.send" in problem["advice"]) == (rate * run_s < slots)
             assert ("add workers" in problem["advice"]) == (rate * run_s > slots)
+
+
+def test_long_wait_is_blamed_on_a_limit_that_is_used_up() -> None:
+    wait = LimitWait("a", "a.send is at its limit of 5 at once", "a.send")
+    journal = JournalView([Backlog("a", dispatchers=1, waiting=50)], oldest_waits_s={"a": 600}, limit_waits=[wait])
+    observation, totals = Observation([], {}), ClusterTotals()
+    totals.record(observation, 0)
+    [problem] = snapshot(observation, totals, journal=journal)["problems"]
+    assert wait.text in problem["cause"] and "`limit` of a.send" in problem["advice"]

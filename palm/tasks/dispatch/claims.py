@@ -121,9 +121,9 @@ _START = (
 _STARTED = (
     "number, id, metadata, payload_form, COALESCE(resume_payload, payload), enqueued_at, "
     "CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
-    "key_limit, progress, progress_stage, progress_input, due_at, holder"
+    "key_limit, key_rate, progress, progress_stage, progress_input, due_at, holder"
 )
-_NULLS_FOR_READY, _NULLS_FOR_STARTED = ", ".join(["NULL"] * 4), ", ".join(["NULL"] * 16)
+_NULLS_FOR_READY, _NULLS_FOR_STARTED = ", ".join(["NULL"] * 4), ", ".join(["NULL"] * 17)
 
 _IS_GONE = "NOT IN (SELECT id FROM palm_dispatchers)"
 _IS_ORPHAN = f"{_OF_SERVER} AND state = 'running' AND dispatcher {_IS_GONE}"

@@ -56,6 +56,7 @@ from palm.tasks import blocking, notices
 from palm.tasks.dispatch.claim_log import log_started, log_succeeded
 from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.dispatch.clock_check import ClockCheck
+from palm.tasks.dispatch.function_limits import FunctionLimits
 from palm.tasks.dispatch.handover import Handover
 from palm.tasks.dispatch.held_claims import HeldClaims
 from palm.tasks.dispatch.hung_parents import HungParents
@@ -86,6 +87,7 @@ from palm.tasks.dispatch.sweep_timer import SweepTimer
 from palm.tasks.dispatch.timers import DueTimer
 from palm.tasks.dispatch.watchdog import Watchdog
 from palm.tasks.django_tasks import DjangoTasks
+from palm.tasks.limit_use import Limits
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Roster
@@ -145,7 +147,10 @@ class Dispatcher:
         instance.monitor.held_by_rate = (self._django or self._local).held_by_rate
         self._lanes = ReadyLanes(self._claims, self._django)
         self._last_chance = LastChance(self._claims, self._runs_in_process)
-        self._roster = Roster(self._server, self._id, instance.host.name)
+        options = {name: options_of(function) for name, function in instance.functions.items()}
+        limits = {name: Limits(one.limit, one.key_rate) for name, one in options.items() if one.task_limit}
+        self._limits = FunctionLimits(self._server, limits, self._claims, self._lanes)
+        self._roster = Roster(self._server, self._id, instance.host.name, limits)
         self._old_dispatchers = OldDispatchers()
         self._notifications: deque[tuple[str, int]] = deque()
         """The texts that the journal's listener has received, each with the host's time."""
@@ -275,6 +280,7 @@ class Dispatcher:
         """Do the work that is due, and return the number of seconds to wait before the next iteration."""
         self._read_notices()
         self._lanes.resume(time.time())
+        self._limits.open_due()
         if self._django and self._django.add_schedules():
             self._due_timer.declared = self._django.declarations.text
             self._heartbeat_at = _AT_ONCE  # which stores the declarations
@@ -310,7 +316,7 @@ class Dispatcher:
             return 0
         if self._settler.has_work:
             return MIN_WAIT_S
-        until_write_s = min(self._heartbeat_at, self._progress.due_at) - time.monotonic()
+        until_write_s = min(self._heartbeat_at, self._progress.due_at, self._limits.next_open_at) - time.monotonic()
         until_due_s = min(self._due_timer.due_at, self._lanes.resume_at) - time.time()
         until_notice_s = (self._inbox.due_at - self._host.now()) / 1e9
         wait_s = min(until_write_s, until_due_s, until_notice_s)
@@ -442,6 +448,8 @@ class Dispatcher:
         for lane in self._lanes.pending:
             if self._placement.runs_here(lane, plans) and self._last_chance.allows(lane, self._held.ids):
                 wanted[lane] = self._roster.works_elsewhere(lane)
+        for lane in self._limits.waiting(wanted):
+            del wanted[lane]
         return wanted
 
     def _collect_outcomes(self) -> None:
@@ -451,6 +459,7 @@ class Dispatcher:
                 self._django.mark_if_at_most_once(outcome)
             if type(outcome) is Failed:
                 self._stop_listening_if_refused(outcome.error)
+            self._limits.on_claim_ended(outcome.claim.lane)
             self._held.outcomes.append(outcome)
 
     def _stop_listening_if_refused(self, error: PalmError) -> None:
@@ -488,6 +497,7 @@ class Dispatcher:
                     tx.run(self._roster.read(tx))
                 is_simple = not remote and self._is_simple_exchange(offers)
                 to_settle, local = self._record_and_claim(tx, offers, is_simple)
+                local = self._limits.undo_unpaced(tx, local, plans)
                 sent = tx.run(together(*(self._pass_on(tx, lane, plans.get(lane)) for lane in remote)))
                 self._due_timer.queue_snoozed(tx)
                 if self._inbox.is_crowded and Unstarted in map(type, outcomes):
@@ -524,7 +534,8 @@ class Dispatcher:
         if self._due_timer.has_snoozed_tasks:
             return False
         for lane in {offer.lane for offer in offers}:
-            if self._django or lane in self._claims.plain_turn_at:  # these lock their tasks first, and then choose
+            # These take their locks first, and then choose.
+            if self._django or lane in self._claims.plain_turn_at or self._limits.covers(lane):
                 return False
             # If the process died while the request waited for a lock, such a task would fail without having run.
             if options_of(self._instance.functions[lane.target.function]).at_most_once:
@@ -563,19 +574,21 @@ class Dispatcher:
                 prefetched[offer.lane] += offer.prefetched
         if not counts:  # `vet` would forget the suspect that is waiting for its turn
             return []
-        parts = []
+        parts: list[Queries[list[Claim]]] = []
+        serial_parts: list[Queries[list[Claim]]] = []
         for lane, count in counts.items():
             if lane in self._lanes.pending:
                 fails_only_here = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
+                if self._limits.covers(lane):
+                    with_slots = count - prefetched[lane]
+                    serial_parts.append(self._limits.claim(tx, lane, with_slots, leaves_retries=fails_only_here))
+                    continue
                 claim = self._lanes.claim(tx, lane, count, prefetched=prefetched[lane], leaves_retries=fails_only_here)
-                parts.append(claim)
-        claimed: list[Claim] = []
-        if self._django:  # its lanes share their rates and child processes
-            for part in parts:
-                claimed += yield from part
-        else:
-            for claims in (yield from together(*parts)):
-                claimed += claims
+                # Django's lanes share their rates and child processes.
+                (serial_parts if self._django else parts).append(claim)
+        claimed: list[Claim] = list(chain.from_iterable((yield from together(*parts))))
+        for part in serial_parts:
+            claimed += yield from part
         return self._last_chance.vet(tx, claimed, self._held.ids)
 
     def _runs_in_process(self, lane: Lane) -> bool:

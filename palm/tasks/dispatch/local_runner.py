@@ -56,7 +56,9 @@ START_NS = 100_000_000
 MAX_WITHDRAW_REPEATS = 4
 
 IN_ORDER_NS = 10_000_000_000
-"""For how long after a task with a `limit` its lane claims nothing ahead. A claim that waits could be overtaken."""
+"""For how long after a task with a `limit` or `key_rate` its lane claims nothing ahead. A claim that waits could be
+overtaken, or start too close to the next.
+"""
 
 FAILING_STREAK = 3
 """A function counts as failing here once it has raised for this many tasks in a row."""
@@ -125,14 +127,14 @@ class _LaneState:
 
     @property
     def may_claim_ahead(self) -> bool:
-        if self.is_once or (self.capacity.rate and not self.capacity.calls):
+        if self.is_once or self.options.task_limit or (self.capacity.rate and not self.capacity.calls):
             return False
         return self.pace.prefetch_ns > 0 or not self.options.shares_process
 
     @property
     def may_hand_over(self) -> bool:
         """Whether a `Handover` can claim the lane's next task."""
-        is_plain = not (self.is_once or self.capacity.rate or self.options.name_of)
+        is_plain = not (self.is_once or self.capacity.rate or self.options.name_of or self.options.task_limit)
         return is_plain and len(self.lane.queue.route) == 1
 
     def messages(self, slots: int) -> int:
@@ -447,7 +449,7 @@ class LocalRunner:
         if self._is_held_back(state):
             state.paused_until = now + FAILING_PAUSE_NS
             self._host.call_at(state.paused_until + 1_000_000, self._update_requests)
-        if any(claim.limit for claim in claims):
+        if any(claim.limit or claim.key_rate for claim in claims):
             state.in_order_until = now + IN_ORDER_NS
         if claims:
             state.pace.prefetch_ns = self._prefetch_ns(state, claims)
@@ -567,7 +569,7 @@ class LocalRunner:
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
         if all(type(outcome) is Finished and outcome.claim.key is not None for outcome in outcomes):
             # If the lane has ready tasks, the free slot leads to a transaction anyway.
-            is_urgent = state.is_once or state.lane in self._wanted
+            is_urgent = state.is_once or state.options.limit > 0 or state.lane in self._wanted
             self._ended_keys.add(outcomes, may_wait=not is_urgent and len(self._claims) >= MIN_RUNNING_TASKS)
         else:
             self._end(outcomes)

@@ -41,6 +41,7 @@ class Claim(NamedTuple):
     failed_tries: int
     crashes: int
     limit: int | None
+    key_rate: float | None
     progress: bytes | None
     progress_stage: int | None
     progress_input: bytes | None

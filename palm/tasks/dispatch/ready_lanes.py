@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from palm.errors import PalmError
 from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.key_rates import KeyRates
 from palm.tasks.dispatch.outcomes import Claim
 from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.notices import lane_tag
@@ -132,11 +133,19 @@ class ReadyLanes:
     # -- taking tasks from them ---------------------------------------------------------------------------------------
 
     def claim(
-        self, tx: TaskTransaction, lane: Lane, count: int, *, prefetched: int = 0, leaves_retries: bool = False
+        self,
+        tx: TaskTransaction,
+        lane: Lane,
+        count: int,
+        *,
+        prefetched: int = 0,
+        leaves_retries: bool = False,
+        rates: KeyRates | None = None,
     ) -> Queries[list[Claim]]:
         """Claim the lane's next tasks. With `leaves_retries`, skip the retries that have only just become due.
 
-        `prefetched` is the part of `count` that has no slots, and is offered because of the option `prefetch`.
+        `prefetched` is the part of `count` that has no slots, and is offered because of the option `prefetch`. With
+        `rates`, the tasks that are early for their key's rate are delayed instead.
         """
         # While tenants take turns, a claim may pass over lower row numbers, so `_first` must stay where it is.
         is_in_order = lane not in self._claims.plain_turn_at
@@ -148,19 +157,20 @@ class ReadyLanes:
         if self._django is not None:
             return (yield from self._claim_django_tasks(self._django, tx, lane, count, prefetched, is_in_order))
         first = self._first[lane]
-        if leaves_retries:
-            is_no_fresh_retry = "(failed_tries = 0 OR due_at < ?)"
-            claims, has_more = yield from self._claims.claim(
-                tx, lane, first, count, is_no_fresh_retry, tx.now - LEAVE_RETRIES_S
-            )
+        where, values = (
+            ("(failed_tries = 0 OR due_at < ?)", [tx.now - LEAVE_RETRIES_S]) if leaves_retries else ("TRUE", [])
+        )
+        if rates is not None:
+            claims, first, has_more = yield from rates.claim(tx, lane, first, count, where, *values)
         else:
-            claims, has_more = yield from self._claims.claim(tx, lane, first, count)
-        if prefetched and any(claim.limit for claim in claims[count - prefetched :]):
-            self._claims.undo(tx, [claim.claim_id for claim in claims[count - prefetched :]])
-            claims, has_more = claims[: count - prefetched], True
+            claims, has_more = yield from self._claims.claim(tx, lane, first, count, where, *values)
+            if prefetched and any(claim.limit for claim in claims[count - prefetched :]):
+                self._claims.undo(tx, [claim.claim_id for claim in claims[count - prefetched :]])
+                claims, has_more = claims[: count - prefetched], True
+            first = claims[-1].number + 1 if claims else first
         self._give_snooze_turns(lane, claims)
-        if claims and is_in_order:
-            self._first[lane] = claims[-1].number + 1
+        if is_in_order:
+            self._first[lane] = first
         if not has_more:
             self.pending.pop(lane, None)
         return claims

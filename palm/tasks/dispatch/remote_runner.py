@@ -14,14 +14,14 @@ from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 from palm.core.message import Peer
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Route, Stage
-from palm.errors import JobCancelled, NoSuchFunction, NoSuchServer, PalmError
+from palm.errors import BadRequest, JobCancelled, NoSuchFunction, NoSuchServer, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.tasks.async_limit import MAX_ASYNC_TASKS
 from palm.tasks.dispatch.local_runner import MAX_LANE_TASKS
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted, counted_as
 from palm.tasks.dispatch.pace import MAX_AHEAD
 from palm.tasks.dispatch.route_job import RouteJob
-from palm.tasks.records import Lane
+from palm.tasks.records import Lane, is_users_key
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Member
 from palm.wire.client_record import RouteCounts
 
@@ -45,6 +45,8 @@ class Plan(NamedTuple):
     """Whether the rest of the route has an at-most-once stage."""
     is_once: bool
     """Whether the stages that a claim covers include one."""
+    has_key_rate: bool = False
+    """Whether a function on the rest of the route has a `key_rate`."""
 
 
 class RemoteRunner:
@@ -110,6 +112,7 @@ class RemoteRunner:
                     room=self._room(lane, rest, section),
                     has_once=rest.has_once(rest.route),
                     is_once=rest.has_once(section),
+                    has_key_rate=rest.paced_stage(rest.route) is not None,
                 )
         return plans
 
@@ -138,11 +141,37 @@ class RemoteRunner:
             self._on_ended([Failed(claim, job.error) for claim in claims])
             self._jobs.pop((lane, len(job.route))).end()  # a new instance may accept the next tasks
             return
+        claims = self._refuse_limited(lane, rest, claims)
         if not self._is_whole(lane, rest):
             # Do not leave the choice to the client, which could pick an instance that claims its own tasks.
             claims = self._fill(self._targets(lane, rest), job, lane.target, claims)
         if claims:
             job.send(claims, None)
+
+    def _refuse_limited(self, lane: Lane, rest: RouteJob, claims: Sequence[Claim]) -> Sequence[Claim]:
+        """End the claims whose messages would escape a `limit` or a `key_rate`, and return the others."""
+        section = self._section(lane, rest)
+        limited, paced = rest.limited_stage(section), rest.paced_stage(section)
+        # On a route without a `key_rate`, that of a task applies to the first stage.
+        paces_first = not lane.stage and rest.paced_stage(rest.route) is None
+        allowed, refused = [], list[Outcome]()
+        for claim in claims:
+            stage = limited or (paced if is_users_key(claim.key) else None)
+            if stage is None and paces_first and claim.key_rate:
+                stage = lane.target
+            if stage is None:
+                allowed.append(claim)
+            elif self._is_claimed_elsewhere(lane, rest):  # that dispatcher has appeared since the plan was made
+                refused.append(Unstarted(claim))
+            else:
+                refused.append(Failed(claim, _limit_error(claim, stage, bool(limited), self._is_whole(lane, rest))))
+        if refused:
+            self._on_ended(refused)
+        return allowed
+
+    def _is_claimed_elsewhere(self, lane: Lane, rest: RouteJob) -> bool:
+        """Whether a dispatcher can run the lane's stage on its own instance."""
+        return not self._is_whole(lane, rest) and any(member.can_claim(lane) for member in self._dispatchers.values())
 
     def _fill(self, links: Sequence[Link], job: RouteJob, stage: Stage, claims: Sequence[Claim]) -> Sequence[Claim]:
         """Send each instance as many of the claims as it has room for, and return the rest."""
@@ -227,7 +256,7 @@ class RemoteRunner:
     def _room(self, lane: Lane, rest: RouteJob, section: Route) -> int:
         """Return how many more claims to send for the stages of `section`."""
         slots = self._share_of_slots(lane, rest, section)
-        if not slots:
+        if not slots or (rest.limited_stage(section) and self._is_claimed_elsewhere(lane, rest)):
             return 0
         job = self._job(lane, section)
         if not job.is_ready:
@@ -258,6 +287,19 @@ class RemoteRunner:
     def _on_ended(self, outcomes: list[Outcome]) -> None:
         self.outcomes.extend(outcomes)
         self._wake()
+
+
+def _limit_error(claim: Claim, stage: Stage, has_limit: bool, is_whole: bool) -> BadRequest:
+    if claim.lane.is_split:
+        cause = "an earlier stage has yielded several results: enqueue a task for each of them"
+    elif is_whole:
+        cause = "its route has branches or a join: enqueue that stage as a task of its own, with after="
+    else:
+        cause = "no worker claims that stage: run it on a RegisteredServer that is started with --journal"
+    return BadRequest(
+        f"task {claim.id!r} would reach {stage} as a message, which its {'limit' if has_limit else 'key_rate'} cannot "
+        f"count, because {cause}"
+    )
 
 
 def _must_reopen(job: RouteJob, now: int) -> bool:

@@ -104,6 +104,18 @@ class RouteJob:
                     return True
         return False
 
+    def limited_stage(self, stages: Collection[Stage]) -> Stage | None:
+        """Return the first of these stages that has a `limit`."""
+        return next(
+            (one for one in stages if any(one.function in link.instance.limited for link in self.links(one))), None
+        )
+
+    def paced_stage(self, stages: Collection[Stage]) -> Stage | None:
+        """Return the first of these stages that has a `key_rate`."""
+        return next(
+            (one for one in stages if any(one.function in link.instance.paced for link in self.links(one))), None
+        )
+
     def count_sent_to(self, peer: Peer) -> int:
         return sum(sent.peer == peer for sent in self._sent.values())
 

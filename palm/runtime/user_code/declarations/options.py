@@ -21,6 +21,9 @@ MAX_RETRIES = 100
 DEFAULT_MAX_BACKOFF_NS = 60_000_000_000
 MAX_CONCURRENCY = 4_096
 MAX_BATCH = 4_096
+MAX_LIMIT = 10_000
+"""The highest `limit` of a function or a key. The journal counts the running tasks for each one that starts."""
+
 MAX_PREFETCH_S = 1
 """A task must start within its worker's lease, of which a second is left just before a heartbeat."""
 
@@ -75,6 +78,10 @@ class Options:
     """
     rate: float = 0.0
     """The maximum number of calls per second across all instances, or 0 for no limit."""
+    limit: int = 0
+    """How many tasks may run the function at once in the namespace, or 0 for no limit."""
+    key_rate: float = 0.0
+    """How many tasks of one key may start the function per second, or 0 for no limit."""
     cancellable: bool | None = None
     finish: Callable[[Any, Any], Any] | None = None
     cold_start_ns: int = 0
@@ -94,6 +101,13 @@ class Options:
         listing a base class such as Exception is not enough.
         """
         return self.retries > 0 and TimeoutError in self.retry_on
+
+    @property
+    def task_limit(self) -> str:
+        """The name of an option for which tasks are counted as they are claimed, or "" if the function has none."""
+        if self.limit:
+            return "limit"
+        return "key_rate" if self.key_rate else ""
 
     @property
     def has_own_threads(self) -> bool:
@@ -118,6 +132,8 @@ _PLAIN_OPTIONS = frozenset(
         "codec",
         "cold_start_ns",
         "finish",
+        "key_rate",
+        "limit",
         "prefetch_ns",
         "rate",
         "rpc",
@@ -180,6 +196,8 @@ def function(
     process: bool = False,
     callers: Collection[str] | None = None,
     rate: str | None = None,
+    limit: int | None = None,
+    key_rate: str | None = None,
     cancellable: bool | None = None,
     cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
@@ -207,6 +225,8 @@ def function(
     process: bool = False,
     callers: Collection[str] | None = None,
     rate: str | None = None,
+    limit: int | None = None,
+    key_rate: str | None = None,
     cancellable: bool | None = None,
     cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
@@ -250,6 +270,10 @@ def function(
             requires a login, the server does not start without it.
         rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
             gets an equal share of the limit, and spaces its calls evenly.
+        limit: How many background tasks may run the function at once, across all instances and routes, up to 10,000.
+            The others wait in the journal. Calls and jobs do not count.
+        key_rate: The rate at which the background tasks of each `key` start the function, retries included, such as
+            `"2/s"`. The `key_rate` of `enqueue` overrides it. Calls, jobs and tasks without a key are not affected.
         cancellable: What happens to nested calls when the caller leaves. By default they see `self.message.cancelled`,
             and have until 30 s after the caller's timeout to finish. With True, they are cancelled, and the function
             is interrupted while it waits for one. With False, they are not told, and have only their own timeouts.
@@ -291,6 +315,10 @@ def function(
         _check_live(name, live, retries, batch, process)
         _check_drain(name, drain, live)
         _check_prefetch(name, prefetch, at_most_once, live)
+        if limit is not None:
+            _check_integer(name, "limit", limit, 1, MAX_LIMIT)
+        if limit is not None or key_rate is not None:
+            _check_task_limit(name, "key_rate" if limit is None else "limit", prefetch, live)
         if concurrency is not None:
             _check_integer(name, "concurrency", concurrency, 1, MAX_CONCURRENCY)
         if batch is not None:
@@ -332,6 +360,8 @@ def function(
             process=process,
             callers=None if callers is None else tuple(check_name("caller", caller) for caller in callers),
             rate=0.0 if rate is None else calls_per_second(name, rate),
+            limit=limit or 0,
+            key_rate=0.0 if key_rate is None else per_second(f"function {name!r}: key_rate", key_rate),
             cancellable=cancellable,
             cold_start_ns=0 if cold_start is None else nanoseconds(name, "cold_start", cold_start),
             prefetch_ns=0 if prefetch is None else nanoseconds(name, "prefetch", prefetch, MAX_PREFETCH_S),
@@ -440,6 +470,16 @@ def _check_prefetch(name: str, prefetch: object, at_most_once: bool, live: bool)
         )
     if live:
         raise BadRequest(f"function {name!r} has live=True and prefetch, but cannot run as a task: remove prefetch")
+
+
+def _check_task_limit(name: str, option: str, prefetch: object, live: bool) -> None:
+    if prefetch is not None:
+        raise BadRequest(
+            f"function {name!r} has {option} and prefetch={prefetch!r}, but a task would count before it has started: "
+            "use only one of them"
+        )
+    if live:
+        raise BadRequest(f"function {name!r} has live=True and {option}, but cannot run as a task: remove {option}")
 
 
 def calls_per_second(name: str, rate: object) -> float:

@@ -1,0 +1,140 @@
+"""`KeyRates`, which spaces the starts of each key's tasks at one function.
+
+The table `palm_key_rates` has each key's last start. A claim compares the lane's first tasks with it, and delays those
+that are early, so that other keys' tasks pass them. A delayed task has no reservation, and is compared again when it is
+due. Cancelling it therefore leaves no gap, and a changed rate applies at once.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict, deque
+from math import inf
+from typing import NamedTuple, Sequence
+
+from palm.core.route import Stage
+from palm.tasks.dispatch.claims import SIZE, Claims, within_window
+from palm.tasks.dispatch.outcomes import Claim
+from palm.tasks.notices import DUE
+from palm.tasks.queries import Queries, query
+from palm.tasks.records import Lane, is_users_key
+from palm.tasks.roster import DISPATCHER_TIMEOUT_S
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, listed_ids
+
+LOOKAHEAD_TASKS = 100
+"""How many tasks a claim examines beyond those that it has room for. The early tasks of a key are then delayed
+together, each to a time of its own, and do not all wake up for every start.
+"""
+
+CATCH_UP_S = 0.05
+"""How late a start may be without that delaying the next. A claim takes too long to reach a high rate otherwise."""
+
+MAX_STRICT_RATE = 10.0
+"""Up to this many starts a second, no start catches up."""
+
+KEEP_S = 3_600.0
+"""How long a start is remembered after its interval has passed, in case the key's next task has a lower rate."""
+
+CLEANUP_INTERVAL_S = 1.0
+
+_OF_TARGET = "FROM palm_key_rates WHERE namespace = ? AND target = ?"
+_STORE_START = (
+    "INSERT INTO palm_key_rates (namespace, target, key, started_at, expires_at) VALUES (?, ?, ?, ?, ?) ON CONFLICT "
+    "(namespace, target, key) DO UPDATE SET started_at = excluded.started_at, expires_at = excluded.expires_at"
+)
+
+
+class _Task(NamedTuple):
+    """A ready task. `rate` is 0 if it has none."""
+
+    number: int
+    size: int
+    key: str
+    rate: float
+
+
+class PacedClaims(NamedTuple):
+    """The result of a claim. `first` is the lowest row number that the lane's ready tasks can still have."""
+
+    claims: list[Claim]
+    first: int
+    has_more: bool
+
+
+class KeyRates:
+    """Claims the tasks of the function `target`, whose own `key_rate` is `default_rate`, or 0 if it has none."""
+
+    def __init__(self, target: Stage, default_rate: float, claims: Claims) -> None:
+        self._target = target
+        self._default_rate = default_rate
+        self._claims = claims
+        self._cleanup_at = -inf
+
+    def claim(
+        self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str, *values: object
+    ) -> Queries[PacedClaims]:
+        """Claim up to `count` tasks that match `where` and are not early. The caller has locked the function."""
+        columns, limit = f"number, {SIZE}, key, key_rate", count + LOOKAHEAD_TASKS
+        rows = yield from self._claims.select_next(tx, columns, lane, first, limit, where, *values)
+        tasks = [
+            _Task(number, size, key, rate or self._default_rate) if is_users_key(key) else _Task(number, size, "", 0)
+            for number, size, key, rate in rows
+        ]
+        last_starts = yield from self._last_starts(tx, {task.key for task in tasks if task.rate})
+        now = time.time()  # the transaction may have waited since `tx.now`
+        starts, delays = _pace(tasks, count, last_starts, now)
+        starting = [_Task._make(task) for task in within_window(list(starts))]
+        self._store(tx, {task: starts[task] for task in starting if task.rate}, delays)
+        claims: list[Claim] = []
+        if starting:
+            claims = yield from self._claims.claim_locked(tx, lane, [task.number for task in starting])
+        has_more = len(tasks) == limit or len(starting) + len(delays) < len(tasks)
+        return PacedClaims(claims, min((task.number for task in tasks), default=first), has_more)
+
+    def _last_starts(self, tx: TaskTransaction, keys: set[str]) -> Queries[dict[str, float]]:
+        if not keys:
+            return {}
+        # The range and the order keep a plan that was made for an empty table from choosing the index by expiry.
+        of_key = f"SELECT started_at {_OF_TARGET} AND key BETWEEN listed.value AND listed.value ORDER BY key LIMIT 1"
+        rows = yield from query(
+            f"SELECT listed.value, ({of_key}) FROM {listed_ids(tx.dialect, '?')}",
+            [tx.namespace, str(self._target), json.dumps(sorted(keys), ensure_ascii=False)],
+        )
+        # A start that lies far ahead was stored on a clock that has since been corrected.
+        return {key: at for key, at in rows if at is not None and at <= time.time() + DISPATCHER_TIMEOUT_S}
+
+    def _store(self, tx: TaskTransaction, starts: dict[_Task, float], delays: dict[int, float]) -> None:
+        of_target = [tx.namespace, str(self._target)]
+        if starts and time.monotonic() >= self._cleanup_at:
+            self._cleanup_at = time.monotonic() + CLEANUP_INTERVAL_S
+            expired = f"SELECT key {_OF_TARGET} AND expires_at < ? ORDER BY expires_at LIMIT {MAX_SWEEP_TASKS}"
+            tx.raw.defer(f"DELETE {_OF_TARGET} AND key {tx.is_among(expired)}", [*of_target, *of_target, tx.now])
+        for task, at in starts.items():
+            tx.raw.defer(_STORE_START, [*of_target, task.key, at, at + 1 / task.rate + KEEP_S])
+        for number, due_at in delays.items():
+            sql = "UPDATE palm_tasks SET state = 'scheduled', due_at = ?, paced_until = ? WHERE number = ?"
+            tx.raw.defer(sql, [due_at, due_at, number])
+        if delays:
+            tx.notify(self._target.server, f"{DUE} {min(delays.values())!r}")
+
+
+def _pace(
+    tasks: Sequence[_Task], count: int, last_starts: dict[str, float], now: float
+) -> tuple[dict[_Task, float], dict[int, float]]:
+    """Choose up to `count` tasks to start, each with the time from which its key's next interval counts. Also returns
+    the time at which each early task is due, by row number.
+    """
+    by_key = defaultdict[str, deque[_Task]](deque)
+    for task in sorted(tasks):
+        by_key[task.key].append(task)
+    starts, delays = dict[_Task, float](), dict[int, float]()
+    for turn in tasks:
+        task = by_key[turn.key].popleft()  # the order of `tasks` says whose turn it is, and a key keeps its own order
+        due_at = last_starts.get(task.key, -inf) + 1 / task.rate if task.rate else -inf
+        if due_at > now:
+            delays[task.number] = last_starts[task.key] = due_at
+        elif len(starts) < count:
+            catches_up = task.rate > MAX_STRICT_RATE and now - due_at <= CATCH_UP_S
+            starts[task] = last_starts[task.key] = due_at if catches_up else now
+    return starts, delays
