@@ -234,6 +234,7 @@ TESTED_SEPARATELY = {
     "testing": "examples/testing/test_word_server.py",
     "embed": "examples/embed/test_meaning.py",
     "tasks": "examples/tasks/test_receipts.py",
+    "tenants": "examples/tenants/test_documents.py",
     "web": "examples/web/test_web.py",
     "chat": "examples/chat/test_chat.py",
 }
