@@ -25,7 +25,7 @@ SUBJECTS = {
     ),
     "tables": ("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames"),
     "buckets": ("direct_reads", "bucket_jobs", "bucket_tables", "bucket_memory"),
-    "tasks": ("distant_tasks", "postgres_tasks", "keyed_tasks", "retry_count"),
+    "tasks": ("distant_tasks", "postgres_tasks", "keyed_tasks", "limited_tasks", "retry_count"),
     "starts": ("startup", "reloading", "preloading"),
     "models": ("serving", "serving_minilm"),
     "scheduling": (
