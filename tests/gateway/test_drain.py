@@ -6,13 +6,18 @@ import asyncio
 import json
 import signal
 import socket
-from http.client import IncompleteRead
+import subprocess
+import sys
+from contextlib import closing
+from http.client import HTTPConnection, IncompleteRead
 from urllib.parse import urlsplit
 
 import grpc.aio
+import psycopg
 import pytest
 from aiohttp import ClientSession, WSCloseCode
 
+from palm import Client
 from palm.errors import JobCancelled
 from palm.gateway.drain import Drain
 from palm.wire import gateway_pb2 as pb
@@ -112,3 +117,33 @@ async def test_requests_that_start_after_the_drain_time_are_interrupted_at_once(
     drain.expire()
     with pytest.raises(JobCancelled), drain.interruptible():
         await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(
+    ("path", "table"),
+    [("/metrics", "palm_tasks"), ("/tasks/one?wait=600", "palm_tasks"), ("/dead-letters/1", "palm_dead_letters")],
+)
+def test_locked_table_does_not_delay_the_exit(served: Served, postgres_url: str, path: str, table: str) -> None:
+    with Client(journal=postgres_url) as client:
+        client.enqueue("mail.send", id="one")
+    draining = gateway(served.cluster, "--drain", "600", "--journal", postgres_url)
+    with psycopg.connect(postgres_url) as migration:
+        migration.execute(f"LOCK TABLE {table}")
+        with closing(HTTPConnection(urlsplit(draining.url).netloc)) as http:
+            http.request("DELETE" if "dead" in path else "GET", path)
+            wait_until(lambda: migration.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall(), 30, str)
+        terminate(draining)
+        assert draining.gateway.wait(20) == 0
+
+
+def test_hanging_last_step_ends_with_the_drain_time(served: Served) -> None:
+    """An exporter of spans flushes in such a step."""
+    hang = "import atexit, time, palm.cli.main as cli; atexit.register(time.sleep, 600); cli.main()"
+    command = [sys.executable, "-c", hang, "gateway", "--port", "0", "--drain", "1", "--etcd", served.cluster.endpoint]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert b"serves at" in process.stdout.readline()
+            process.terminate()
+            assert process.wait(20) == 0
+        finally:
+            process.kill()
