@@ -143,7 +143,6 @@ def test_damaged_footer_does_not_abort_the_process(store, select):
         store.put(NAME, bytes(damaged))
         try:
             file = ParquetFile(column_file.open_columns(location, "a.parquet", 0), select, ())
-            file.max_row_bytes()
             list(file.batches(range(2), 2))
         except (OSError, ValueError, pa.ArrowException, palm.BadRequest):
             errors += 1

@@ -7,7 +7,7 @@ import io
 import re
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, BinaryIO, Collection, Iterator, Sequence
 
 import msgspec
@@ -17,7 +17,7 @@ from palm.core.limits import PAYLOAD_CEILING_BYTES
 
 Rows = list[dict[str, Any]]
 
-_BATCH_ROWS = 4096
+_BATCH_ROWS, _BATCH_CHARS = 4096, 4 << 20
 _NEEDS_QUOTES = re.compile(r'[,;|\t\r\n"]|\0[\s\0\ufeff\x1a]|\s\0')
 """Matches, in cells that are surrounded by NUL, any common delimiter, a quote, padding or an empty string."""
 _UNUSUAL_CELL = re.compile(r'"|\0[\s\0\ufeff\x1a]|\s\0')
@@ -104,15 +104,25 @@ class CsvWriter:
                 lines.append(line)
                 yield line
 
-        def read_rows() -> Iterator[list[Any]]:
+        def read_rows() -> Iterator[tuple[list[Any], int]]:
             for row in csv.reader(read_lines(), delimiter=self._delimiter):
-                cells = [unescaped(cell, self._spreadsheet) for cell in row] if "'" in "".join(lines) else row
-                yield mark_nulls(cells, "".join(lines), self._delimiter)
+                text = "".join(lines)
+                cells = [unescaped(cell, self._spreadsheet) for cell in row] if "'" in text else row
+                yield mark_nulls(cells, text, self._delimiter), len(text)
                 lines.clear()
 
         rows = read_rows()
-        names = [name or "" for name in next(rows, [])]
-        while batch := [dict(zip(names, row, strict=False)) for row in islice(rows, _BATCH_ROWS)]:
+        header, _ = next(rows, ([], 0))
+        names = [name or "" for name in header]
+        batch: Rows = []
+        batch_chars = 0
+        for cells, chars in rows:
+            batch.append(dict(zip(names, cells, strict=False)))
+            batch_chars += chars
+            if len(batch) == _BATCH_ROWS or batch_chars >= _BATCH_CHARS:
+                yield batch
+                batch, batch_chars = [], 0
+        if batch:
             yield batch
 
     def _format_column(self, values: list[Any]) -> list[str]:

@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Iterator, Mapping, Sequence
 import pyarrow
 
 from palm.connectors.files.formats.headers import match_names
+from palm.connectors.files.formats.parquet_batches import MAX_BATCH_BYTES
 from palm.connectors.files.formats.parquet_file import ParquetFile
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.connectors.files.storage.table_folders import Cells
@@ -51,8 +52,8 @@ class DeltaFile(ParquetFile):
             fields.append(field.remove_metadata())
         self.schema, self.untyped_columns = pyarrow.schema(fields), []
 
-    def batches(self, wanted: range, batch_rows: int) -> Iterator[Any]:
-        for batch in super().batches(wanted, batch_rows):
+    def batches(self, wanted: range, max_rows: int, max_bytes: int = MAX_BATCH_BYTES) -> Iterator[Any]:
+        for batch in super().batches(wanted, max_rows, max_bytes):
             columns = [
                 pyarrow.repeat(self._constants[name], len(batch)) if name in self._constants else batch[name]
                 for name in self.schema.names

@@ -25,9 +25,9 @@ from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, 
 from palm.payloads.declared import StringForm
 from palm.payloads.values import check_finite
 
-_BATCH_ROWS = 1024
+_BATCH_ROWS, _BATCH_BYTES = 1024, 2 << 20
 _MAX_CHUNK_BATCH_ROWS = 16_384
-"""The most rows that are read at once for chunks. A file's sizes do not show how far repeated values will expand."""
+"""The most rows that are read at once for chunks."""
 _MAX_WIDE_BATCH_ROWS = 32_768
 """The same for wide tables, whose chunks may be larger."""
 _MIN_WIDE_COLUMNS = 16
@@ -130,7 +130,7 @@ class ParquetRows:
         if self._chunks is None:
             # For a function that takes bytes, chunks are measured as JSON. Stored jobs depend on where they end.
             as_json = not self._job_types.takes_tables()
-            batches = self._batches(self._batch_rows(chunk_rows, size_bytes))
+            batches = self._batches(self._batch_rows(chunk_rows), 2 * size_bytes)
             self._chunks = ParquetChunks(batches, as_json=as_json)
         count = chunk_rows - self._next_row % chunk_rows
         if stop_row is not None:
@@ -155,23 +155,22 @@ class ParquetRows:
     def gives_wide_tables(self) -> bool:
         return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
 
-    def _batches(self, batch_rows: int) -> Iterator[Any]:
-        batches = self._file.batches(range(self._next_row, self.expected_stop_row), batch_rows)
+    def _batches(self, max_rows: int, max_bytes: int) -> Iterator[Any]:
+        batches = self._file.batches(range(self._next_row, self.expected_stop_row), max_rows, max_bytes)
         if self._schema is self._file.schema:
             return batches
         return (type(batch).from_arrays(batch.columns, schema=self._schema) for batch in batches)
 
-    def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
+    def _batch_rows(self, chunk_rows: int) -> int:
         max_rows = _MAX_WIDE_BATCH_ROWS if self.gives_wide_tables() else _MAX_CHUNK_BATCH_ROWS
-        wanted = min(max(chunk_rows, _BATCH_ROWS), max_rows)
-        return min(wanted, size_bytes // (self._file.max_row_bytes() + 1) + 1)
+        return min(max(chunk_rows, _BATCH_ROWS), max_rows)
 
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
         return self._job_types.encode_row(self._columns.with_objects(row))
 
     def _encode_rows(self) -> Iterator[list[Any]]:
         """Yield runs of payloads. An `Unreadable` is a run of its own."""
-        for batch in self._batches(_BATCH_ROWS):
+        for batch in self._batches(_BATCH_ROWS, _BATCH_BYTES):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)
@@ -344,6 +343,7 @@ def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Row
     The job's `result_types` identify such columns.
     """
     parquet = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False)
+    from palm.connectors.files.formats.parquet_batches import BatchReader  # imports pyarrow
     from palm.connectors.files.formats.parquet_cells import written_rows  # imports pyarrow
 
     columns, results = _Columns(parquet.schema_arrow, dict), result_types if isinstance(result_types, dict) else {}
@@ -351,7 +351,7 @@ def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Row
     texts = {name for name in dicts if columns.types[name] == "string"}
     structs = {name for name in dicts if map_members(dicts[name]) and isinstance(columns.types[name], dict)}
     types = columns.types | {name: dicts[name] for name in texts | structs}
-    for batch in parquet.iter_batches(_BATCH_ROWS, use_threads=False):
+    for batch in BatchReader(parquet, _BATCH_ROWS, _BATCH_BYTES):
         rows = [_spell_out_floats(columns.with_objects(row)) for row in written_rows(batch)]
         for row in rows:
             row.update((name, typed_value(row[name], "json[text]")) for name in texts)

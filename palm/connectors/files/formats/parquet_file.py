@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, Collection, Iterable, Iterator, Sequence
 import pyarrow.parquet
 
 from palm.connectors.files.formats.empty_columns import is_provisional
+from palm.connectors.files.formats.parquet_batches import MAX_BATCH_BYTES, BatchReader
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.connectors.files.storage.column_plan import STRIPE_BYTES, ColumnChunk
 from palm.errors import BadRequest
@@ -72,26 +73,23 @@ class ParquetFile:
         untyped = set(self.untyped_columns)
         return [field.with_type(pyarrow.null()) if field.name in untyped else field for field in self.schema]
 
-    def batches(self, wanted: range, batch_rows: int) -> Iterator[Any]:
+    def batches(self, wanted: range, max_rows: int, max_bytes: int = MAX_BATCH_BYTES) -> Iterator[Any]:
         """Yield the rows from the first of `wanted` to the end of the file. Those after `wanted` may be slow to get."""
         self._announce(self._leaves, wanted)
+        reader = BatchReader(self._parquet, max_rows, max_bytes, self._names)
         for group, rows in enumerate(self.row_groups):
             if rows.stop <= wanted.start:
                 continue
             start = rows.start
-            for batch in self._parquet.iter_batches(batch_rows, [group], self._names, use_threads=False):
+            for batch in reader.read_group(group, self._size_of(group)):
                 if self._names is not None:  # pyarrow also takes "a.b" for the member b of a struct a
                     batch = batch.select(self._names)
                 yield batch.slice(min(max(wanted.start - start, 0), len(batch)))
                 start += len(batch)
                 self._report_progress(max(start, wanted.start))
 
-    def max_row_bytes(self) -> int:
-        """Return the mean size of a row before compression, in the row group where it is highest."""
-        sizes = [self._size_of(group) // max(1, len(rows)) for group, rows in enumerate(self.row_groups)]
-        return max(sizes, default=0)
-
     def _size_of(self, group: int) -> int:
+        """Return the size of a row group's selected columns before compression."""
         metadata = self._metadata.row_group(group)
         if self._names == []:  # only the columns of folders
             return 0
@@ -141,7 +139,7 @@ class ParquetFile:
         paths = self._parquet.reader.column_paths
         noted = set(names)
         self._announce([leaf for leaf in self._leaves if paths[leaf][0] in noted], range(self.row_count))
-        for batch in self._parquet.iter_batches(_EMPTY_BATCH_ROWS, columns=names, use_threads=False):
+        for batch in BatchReader(self._parquet, _EMPTY_BATCH_ROWS, names=names):
             names = [name for name in names if batch[name].null_count == len(batch)]
             if not names:
                 break

@@ -12,6 +12,7 @@ from typing import Any, BinaryIO, Iterator, Sequence
 import pyarrow.parquet
 
 from palm.connectors.files.formats.line_batches import Opener, typed_batches
+from palm.connectors.files.formats.parquet_batches import BatchReader
 from palm.connectors.files.formats.parquet_writer import choose_schema, table_of, write_tables
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, fit_tables, written_schema
 from palm.errors import ConnectorError, ResultRejected
@@ -70,7 +71,7 @@ class _SchemaGrew(Exception):
 def _existing_tables(open_existing: Opener | None) -> Iterator[Any]:
     if open_existing is not None:
         with open_existing() as existing:
-            for batch in pyarrow.parquet.ParquetFile(existing).iter_batches(_BATCH_ROWS, use_threads=False):
+            for batch in BatchReader(pyarrow.parquet.ParquetFile(existing, pre_buffer=False), _BATCH_ROWS):
                 yield pyarrow.Table.from_batches([batch])
 
 
