@@ -73,6 +73,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         text_columns: See `Partitions`.
         types: The result of `JobTypes.dump`.
         run_s: The time after which the worker answers with the rest of the split.
+        settled_run_s: If it is set, this replaces `run_s` once the results have settled the type of every column.
         piece_bytes: Unless it is 0, the worker only cuts up to `max_pieces` of this size off the split.
         slices: For each table, in the order of the input, its slices for the split's partitions.
         conclusions: What other workers know about the split's file.
@@ -107,6 +108,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     conventions: Conventions | None = None
     old_files: set[bytes] = set()
     inferred_types: list[str] = []
+    settled_run_s: float | None = None
 
     def read_options(self) -> ReadOptions:
         types = {column: name for column, name in self.options["types"].items() if column not in self.inferred_types}

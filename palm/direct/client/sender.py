@@ -200,6 +200,7 @@ class SplitSender:
             deadline_s=self._options.deadline,
             max_payload_bytes=self._client.core.max_payload_bytes,
             run_s=sizing.FIRST_RUN_S if self._is_probing else self._pace.run_s(share_bytes, workers),
+            settled_run_s=sizing.SETTLED_RUN_S if self._is_probing else None,
             piece_bytes=sizing.piece_bytes(split, share_bytes),
             max_pieces=1 if self._has_caches else max(2, workers),
             slices=self._plan.slices_of(split.partitions),

@@ -23,6 +23,9 @@ RUN_S = 10.0
 FIRST_RUN_S = 1.0
 """The same for a split whose results must settle the schema of a Parquet folder before any other runs."""
 
+SETTLED_RUN_S = 0.1
+"""The same once that split has a type for every column of the return hint. The other workers are idle until it ends."""
+
 LAST_RUN_S = 2.0
 """The same near the end of a job, and while the function's speed is unknown."""
 

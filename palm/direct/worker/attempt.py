@@ -237,6 +237,8 @@ class Attempt:
             result_bytes = outputs.add(block.rows, block.outcomes)
             calls.block_size.record_results(len(block.outcomes), result_bytes)
             turn.is_full = outputs.is_full
+            if self._request.settled_run_s is not None and outputs.has_settled_columns:
+                turn.set_run_time(self._request.settled_run_s)
         self._step.begin(subject, "writing")
         outputs.finish()
         turn.check_cancelled()

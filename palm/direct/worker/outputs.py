@@ -84,6 +84,12 @@ class Outputs:
         entries = len(self._answer.failures) + len(self._answer.files)
         return entries >= FULL_ANSWER_ENTRIES or self._failure_bytes >= FULL_ANSWER_BYTES
 
+    @property
+    def has_settled_columns(self) -> bool:
+        """Whether no later result can give a column of a Parquet folder its first type."""
+        folders = (sink for sink in self._sinks if sink.is_parquet_folder)
+        return bool(self.flat_fields) and all(sink.has_settled_schema for sink in folders)
+
     def reserve(self, rows: Rows, outcomes: list[Outcome]) -> bool:
         """Keep room in the answer for the next block's payloads, in case they fail. Returns False if it has none."""
         size_bytes = _payload_bytes(rows)

@@ -84,6 +84,13 @@ class SinkFiles:
         self._whole_files: list[NewFile] = []
         """The results that wait to be written together, if each gets a file."""
 
+    @property
+    def has_settled_schema(self) -> bool:
+        """Whether the results so far have given each column of the Parquet folder its final type."""
+        from palm.connectors.files.formats.table_schema import written_schema  # imports pyarrow
+
+        return self._schema is not None and self._schema.equals(written_schema(self._schema), check_metadata=True)
+
     def begin(self, rows: Rows) -> None:
         """Say which rows the next results come from. A file is named after its first row."""
         if not self._pieces and self._buffer is None:

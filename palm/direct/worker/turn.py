@@ -51,7 +51,11 @@ class Turn:
         self.is_full = False
         self._instance = instance
         self._functions = request.functions
-        self._ends_at = instance.host.now() + int(request.run_s * 1e9)
+        self._began_at = instance.host.now()
+        self.set_run_time(request.run_s)
+
+    def set_run_time(self, run_s: float) -> None:
+        self._ends_at = self._began_at + int(run_s * 1e9)
 
     @property
     def is_late(self) -> bool:
