@@ -37,6 +37,7 @@ from palm.connectors.files.formats.csv_screening import (
     has_record_per_line,
     may_have_ambiguous_date,
     may_have_ambiguous_number,
+    outline_of,
 )
 from palm.connectors.files.formats.csv_title import count_title_lines
 from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls
@@ -201,11 +202,13 @@ class CsvRows:
         is_plain = len(text) < MAX_UNPARSED_CHARS and has_record_per_line(
             text, self.delimiter, header, quoting=bool(self.decisions.quoting)
         )
-        if not is_plain or self._may_need_survey(text, self._conventions):
-            self.text.unread(text)
-            return ""
-        self.text.line_number += text.count("\n")
-        return text
+        if is_plain:
+            line_count, outline = outline_of(text, self.delimiter)
+            if not all(self._may_need_survey(form, self._conventions) for form in (outline, text)):
+                self.text.line_number += line_count
+                return text
+        self.text.unread(text)
+        return ""
 
     def _may_need_survey(self, text: str, conventions: Conventions) -> bool:
         spellings = self.decisions.spellings

@@ -6,6 +6,7 @@ Every check errs on the safe side, where the text is only parsed at once. They m
 from __future__ import annotations
 
 import re
+from string import ascii_letters
 
 from palm.connectors.files.formats.text import BLANK
 
@@ -13,6 +14,7 @@ MAX_UNPARSED_CHARS = 1 << 20
 """Longer text has a very long line, which may have been truncated."""
 
 _SHAPES = bytes.maketrans(b"123456789/.", b"000000000--")
+_DIGITS_AS_NINES = bytes.maketrans(b"012345678", b"9" * 9)
 _ASCII = bytes(range(128))
 _YEAR_LAST_SHAPE = re.compile(rb"-(?<=0-) ?00?- ?0000")
 _LATE_UNIX_TIME = re.compile(r"(?<!\d)(?:19|[2-9]\d)\d{8}(?!\d)")
@@ -45,15 +47,25 @@ def _are_quoted_within_lines(pieces: list[str], separator: str) -> bool:
     return re.search(rf'"(?<![{separator}\n"]")', '"'.join(pieces[::2])) is None
 
 
+def outline_of(text: str, delimiter: str) -> tuple[int, str]:
+    """Return the number of lines, and the different forms that they have without letters and with 9 for each digit.
+
+    The checks below are true of these forms if the text has an ambiguous cell, and most files have only a few forms.
+    """
+    lines = text.encode().translate(_DIGITS_AS_NINES, ascii_letters.replace(delimiter, "").encode()).split(b"\n")
+    return len(lines) - 1, b"\n".join([b"", *set(lines), b""]).decode()
+
+
 def may_have_ambiguous_number(text: str, delimiter: str) -> bool:
     """Whether a cell may be a number such as 1.250."""
     for mark in ".,":
         if mark == delimiter and '"' not in text:
             continue
         end = '"' if mark == delimiter else rf'["\n{re.escape(delimiter)}]'
-        mark = re.escape(mark)
+        decimals = re.escape(mark) + r"\d\d\d"
         # Neither a fraction of a second nor 0.125 is ambiguous.
-        if re.search(rf"{mark}\d\d\d(?=\s*{end})(?<!:\d\d{mark}\d\d\d)(?<!\D0{mark}\d\d\d)", text):
+        no_second = "" if delimiter == ":" else rf"(?<!:\d\d{decimals})"
+        if re.search(rf"{decimals}(?=\s*{end}){no_second}(?<!\D0{decimals})", text):
             return True
     return False
 
