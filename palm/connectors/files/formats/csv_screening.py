@@ -52,7 +52,8 @@ def outline_of(text: str, delimiter: str) -> tuple[int, str]:
 
     The checks below are true of these forms if the text has an ambiguous cell, and most files have only a few forms.
     """
-    lines = text.encode().translate(_DIGITS_AS_NINES, ascii_letters.replace(delimiter, "").encode()).split(b"\n")
+    letters = ascii_letters.replace(delimiter, "").replace("T", "")  # without its T, a timestamp has a day of 4 digits
+    lines = text.encode().translate(_DIGITS_AS_NINES, letters.encode()).split(b"\n")
     return len(lines) - 1, b"\n".join([b"", *set(lines), b""]).decode()
 
 
