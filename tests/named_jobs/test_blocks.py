@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import gc
 import json
 import re
 import time
+import weakref
 from collections import Counter
 from itertools import chain
 
@@ -15,7 +17,7 @@ import pytest
 
 from palm import Files, Table
 from palm.connectors.files.formats import raw_csv
-from palm.direct.worker.blocks import answers
+from palm.direct.worker.blocks import answers, calls
 from palm.direct.worker.blocks.job import TURN_NS
 from palm.errors import DeadLettered
 from palm.named_jobs import outbox
@@ -169,6 +171,27 @@ def test_row_that_waits_for_a_retry_runs_as_often_as_a_single_row(sim, in_blocks
     [failure] = run.failures()
     assert failure.sequence == 2500 and "3 tries" in str(failure.error)
     assert 2000 in in_blocks and sim.count("handling") == ROWS + 3
+
+
+@pytest.mark.parametrize("function", ["record", "untyped", "retried", "coroutine"])
+def test_finished_blocks_are_freed_without_the_garbage_collector(sim, in_blocks, monkeypatch, function):
+    blocks, create = [], calls.BlockCalls.__init__
+
+    def observed(self, worker, job, header, rows, on_finished):
+        blocks.append(weakref.ref(rows))
+        create(self, worker, job, header, rows, on_finished)
+
+    monkeypatch.setattr(calls.BlockCalls, "__init__", observed)
+    monkeypatch.setattr(raw_csv, "MAX_CHARS", 8000)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    gc.disable()
+    try:
+        sim.client().run("job", write_stays(sim, 6000), f"hotel.{function}")
+        kept = sum(block() is not None for block in blocks)
+    finally:
+        gc.enable()
+
+    assert kept <= sender.BLOCKS_PER_WORKER < len(blocks) - 2  # threads keep the context of their last call
 
 
 def test_poison_row_is_isolated(sim, in_blocks):

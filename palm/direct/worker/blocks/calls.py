@@ -41,6 +41,18 @@ class _Loop:
     is_running: bool = False
 
 
+@dataclass(slots=True)
+class _Status:
+    """Tells a block's running rows whether they are still needed. If they referred to the block itself, only the
+    garbage collector could free it.
+    """
+
+    is_closed: bool = False
+
+    def is_cancelled(self) -> bool:
+        return self.is_closed
+
+
 class BlockCalls:
     """The progress of one block. `on_finished` is called whenever the scheduler has finished some of its rows.
 
@@ -70,7 +82,7 @@ class BlockCalls:
         self._portions: list[int] = []
         self._finished: dict[int, Any] = {}
         """The outcomes from the scheduler, by sequence number."""
-        self._is_closed = False
+        self._status = _Status()
 
     @property
     def has_unstarted(self) -> bool:
@@ -114,14 +126,12 @@ class BlockCalls:
 
     def close(self) -> None:
         """Cancel the rows that are left."""
-        self._is_closed = True
+        self._status.is_closed = True
+        self._notify = lambda: None  # the callback's owner refers to this object
         self.return_unstarted()
         if self.scheduled:
             self._instance.scheduler.abandon(Abandon(self._header.job))
         self._forget_if_idle()
-
-    def _has_been_closed(self) -> bool:
-        return self._is_closed
 
     def _add_ended(self, sequences: Sequence[int], outcomes: list[Any], cells: list[Any]) -> None:
         payloads = self._rows.payloads_of(sequences) if self._job.encoder.keeps_digits else []
@@ -146,7 +156,7 @@ class BlockCalls:
         loop, stats = self._loop, instance.invoker.stats_of[job.function]
         # The simulator gives each item of an executor the time of one message, so a slice has one row there.
         job.is_slice_over = instance.invoker.context.begins is not None
-        job.is_block_closed = self._has_been_closed
+        job.is_block_closed = self._status.is_cancelled
         loop.is_running = True
         stats.in_flight += 1
 
@@ -161,7 +171,7 @@ class BlockCalls:
         job = self._job
         if loop.run_slice is None:
             assert job.loop is not None, "the function is flat"
-            invocation = BypassInvocation(loop.invoke, self._instance.invoker.outcomes, self._has_been_closed)
+            invocation = BypassInvocation(loop.invoke, self._instance.invoker.outcomes, self._status.is_cancelled)
             _, loop.run_slice = job.loop.start(loop.invoke.batch.payloads, invocation, loop.cells)  # type: ignore[arg-type]  # none has failed
         began = self._instance.host.now()
         job.slice_ends_at = began + duration_ns
@@ -197,7 +207,7 @@ class BlockCalls:
             outcome = self._job.retries.decide(1, outcome, loop.invoke, index - loop.start)
         if type(outcome) is not Retry:
             return outcome
-        if not self._is_closed:
+        if not self._status.is_closed:
             self._submit(range(index, index + 1), outcome.tries, outcome.delay)
         return None
 
@@ -236,5 +246,5 @@ class BlockCalls:
         self._instance.host.call_soon(self._notify)  # not at once, because the scheduler is re-entrant
 
     def _forget_if_idle(self) -> None:
-        if self._is_closed and not self.scheduled:
+        if self._status.is_closed and not self.scheduled:
             self._instance.scheduler.local_jobs.pop(self._header.job, None)
