@@ -21,7 +21,7 @@ from palm.direct.worker.blocks import answers, calls
 from palm.direct.worker.blocks.job import TURN_NS
 from palm.errors import DeadLettered
 from palm.named_jobs import outbox
-from palm.named_jobs.blocks import dispatcher, sender
+from palm.named_jobs.blocks import dispatcher, sender, trials
 from palm.runtime.client.observer import observe
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
@@ -398,3 +398,14 @@ def test_outbox_refers_to_blocks_which_outlast_pruning_and_a_crash_of_the_client
     assert sorted(chain.from_iterable(sink.outputs.values())) == list(range(6000))
     assert sim.count("handling") == 6000 and stored_bytes["palm_outbox"] < stored_bytes["palm_results"] / 2
     assert max(map(len, sink.outputs.values())) < len(in_blocks) * 3 / 4
+
+
+@pytest.mark.parametrize(("quick_answers", "pauses"), [(1, [1, 2, 4, 8]), (trials.MIN_QUICK_ANSWERS, [1, 1, 1, 1])])
+def test_trials_become_rarer_unless_the_function_stays_quick(quick_answers, pauses):
+    watched = trials.Trials(0)
+    for pause in pauses:
+        for _ in range(quick_answers):
+            watched.on_quick()
+        watched.on_slow()
+        assert not watched.is_due_after(pause * trials.MIN_PAUSE_ROWS - trials.SAMPLE_ROWS, 0)
+        assert watched.is_due_after(trials.SAMPLE_ROWS, 0)
