@@ -1,6 +1,7 @@
-"""File jobs with default settings whose cost is not that of quick rows: small, slow and failing ones.
+"""File jobs with default settings whose cost is not that of quick rows: small, slow and failing ones, and those
+whose function has retries or middleware.
 
-The first three must be no slower than with the previous release.
+All but the failing ones are compared with the previous release, which sends every row singly.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from bench.harness.table import RELEASE
 
 SHARE_OF_RELEASE = 1.1
 """The multiple of the previous release's time that counts as no slower, given the noise of a measurement."""
+SHARE_IN_BLOCKS = 0.7
 MAX_FAILED_ROW_MS = 0.2
 MAX_MEMORY_GROWTH = 1.2
 
@@ -29,10 +31,13 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
     with journal_folder() as folder, released_tree("palm") as release, ExitStack() as stack:
         source, out = Path(folder, "in"), Path(folder, "out")
         files = {"path": f"{source}/*.csv"}, {"path": f"{out}/{{id}}.parquet"}
-        systems = {}
-        for system, package in ("PALM", REPOSITORY), (RELEASE, release):
-            fleet, path = stack.enter_context(Fleet(package)), python_path(package)
-            systems[system] = Workers(fleet, "bench.files.job_costs_palm:Billing", PYTHONPATH=path)
+
+        def start(server: str, package: Path) -> Workers:
+            fleet = stack.enter_context(Fleet(package))
+            return Workers(fleet, f"bench.files.job_costs_palm:{server}", PYTHONPATH=python_path(package))
+
+        packages = {"PALM": REPOSITORY, RELEASE: release}
+        systems = {system: start("Billing", package) for system, package in packages.items()}
 
         def run(workers: Workers, function: str, rows: int, **options: Any) -> Measured:
             """Run a job in a new client, and check that it writes this many rows."""
@@ -53,6 +58,17 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
             rows = file_count * file_rows
             sides = {system: partial(seconds, workers, function, rows) for system, workers in systems.items()}
             yield among(name, "s", by_system(rounds, sides), RELEASE, "at most", SHARE_OF_RELEASE)
+
+        rows = 500_000 // scale**2
+        _write_input(source, 1, rows)
+        guarded = {system: start("GuardedBilling", package) for system, package in packages.items()}
+        for name, servers, function in (
+            ("job_quick_rows", systems, "bill"),
+            ("job_retries", systems, "bill_with_retries"),
+            ("job_middleware", guarded, "bill"),
+        ):
+            sides = {system: partial(seconds, workers, function, rows) for system, workers in servers.items()}
+            yield among(name, "s", by_system(rounds, sides), RELEASE, "at most", SHARE_IN_BLOCKS)
 
         rows = 50_000 // scale
         _write_input(source, 1, rows)

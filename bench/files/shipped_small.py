@@ -5,10 +5,8 @@ The target is 1.5 times the time of a direct job. An ordinary job is shown too. 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
-import palm
 from bench.files.folder_client import Direct
 from bench.files.folder_jobs import Workers, clear
 from bench.harness.figures import Figure, among
@@ -18,17 +16,6 @@ FILES, SMOKE_FILES, ROWS_PER_FILE = 2000, 40, 20
 SYSTEMS: dict[str, Direct] = {"PALM": "shipped", "PALM direct": True, "PALM ordinary": False}
 
 
-@dataclass
-class Order:
-    id: int
-    cents: int
-
-
-class Billing(palm.RegisteredServer):
-    def bill(self, order: Order) -> Order:
-        return Order(order.id, 2 * order.cents)
-
-
 def measure(*, smoke: bool, rounds: int) -> Figure:
     rows = (SMOKE_FILES if smoke else FILES) * ROWS_PER_FILE
     warm_up_jobs = 0 if smoke else 1
@@ -36,7 +23,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     with journal_folder() as folder, Fleet() as fleet:
         source, out = Path(folder, "in"), Path(folder, "out")
         _write_input(source, rows)
-        workers = Workers(fleet, "bench.files.shipped_small:Billing", folder)
+        workers = Workers(fleet, "bench.files.job_costs_palm:Billing", folder)
         files = {"path": f"{source}/*.csv"}, {"path": f"{out}/{{id}}.parquet"}
         clients = {system: workers.start_client("bill", *files, direct=direct) for system, direct in SYSTEMS.items()}
         for system in [*SYSTEMS] * (warm_up_jobs + rounds):
