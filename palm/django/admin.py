@@ -124,7 +124,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
         if task.state == "running":
             row["worker"] = worker_names.get(task.dispatcher, task.dispatcher)
         if task.state == "waiting":
-            row["due"] = to_datetime(task.not_before if task.is_blocked else task.due_at)
+            row["due"] = to_datetime(task.not_before if task.is_blocked > 0 else task.due_at)
         return row
 
     def _cause(self, table: TaskTable, error: PalmError | None) -> dict[str, str] | None:

@@ -487,6 +487,15 @@ TENANT_LIMITS: Migration = (
     )""",
     "CREATE INDEX palm_key_rates_by_expiry ON palm_key_rates (namespace, target, expires_at)",
     {"postgresql": [_grant_like_tasks("palm_key_rates")]},
+    # A task that has freed its key's slot must wait for one again, whichever release finds it due.
+    _guard(
+        "palm_requeue_parked",
+        "UPDATE OF state",
+        "NEW.is_blocked = -1 AND NEW.state = 'ready'",
+        "UPDATE palm_tasks SET is_blocked = 1, needs_check = 1, due_at = NULL, not_before = NULL "
+        "WHERE number = OLD.number",
+        "TRUE",
+    ),
 )
 
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)

@@ -8,13 +8,17 @@ whether that process crashes next.
 A task occupies one of its key's slots from when it is unblocked until it has finished and its function has returned.
 The key has as many slots as the lowest `limit` among the occupants and the task whose turn it is. To keep their order,
 tasks are unblocked only once every occupant has been claimed, and several at once only if they share a lane.
+
+A task with `ordered=False` is *parked* during a backoff, a snooze or a delay. It then has `is_blocked = -1` and a due
+time, and is neither an occupant nor next in turn. When it would become ready, the trigger `palm_requeue_parked` blocks
+it instead, so that it queues for a slot again by its row number.
 """
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Callable, Collection, NamedTuple
+from typing import Callable, Collection, NamedTuple, Sequence
 
 from palm.core.route import Route
 from palm.errors import DeadlineExpired, DependencyFailed
@@ -28,6 +32,15 @@ from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, Task
 
 CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')"
 """The condition of the index `palm_tasks_by_deadline`. A task whose process crashed counts as started."""
+
+PARK_IF_UNORDERED = (
+    "is_blocked = CASE WHEN is_unordered = 1 THEN -1 ELSE is_blocked END, "
+    "needs_check = CASE WHEN is_unordered = 1 THEN 1 ELSE needs_check END"
+)
+"""The SQL assignments for a task that gets a due time. Settling it then passes on its slot."""
+
+_MAY_NEED_PARKING = "is_unordered = 1 AND is_blocked >= 0 AND not_before IS NOT NULL AND finished_at IS NULL"
+"""A delayed task is inserted as parked, unless it must wait for its parents first."""
 
 _EDGES = "palm_task_dependencies"
 _HAS_FAILED = (
@@ -65,10 +78,10 @@ def _has_no_parents(table: str) -> str:
     return f"{table}.after_ids IS NULL AND {table}.run_when IS NULL AND {has_no_edges}"
 
 
-def next_blocked(number: str) -> str:
+def next_blocked(number: str, where: str = "TRUE") -> str:
     """Return the query for the oldest blocked task with the key of `task` whose row number is above `number`."""
     # With `is_blocked = 1`, PostgreSQL may walk the primary key, past the tasks of all other keys.
-    is_later = f"(is_blocked, number) > (1, {number})"
+    is_later = f"(is_blocked, number) > (1, {number}) AND {where}"
     return f"SELECT number {SAME_KEY} AND finished_at IS NULL AND {is_later} ORDER BY is_blocked, number LIMIT 1"
 
 
@@ -137,25 +150,54 @@ def pass_keys(tx: TaskTransaction, numbers: Collection[int]) -> Queries[PassedKe
     """
     to_check = f"SELECT number FROM palm_tasks AS task WHERE {_HAS_ONLY_KEY} AND number {{numbers}} {tx.skip_changing}"
     check = f"UPDATE palm_tasks SET needs_check = 0, {_CHECKED} WHERE number {tx.is_among(to_check)}"
-    unblock = _unblock_sql(tx, "SELECT namespace, key FROM palm_tasks WHERE number {numbers}")
+    is_settled = f"(finished_at IS NULL OR is_watched = 0) AND NOT ({_MAY_NEED_PARKING})"
+    unblock = _unblock_sql(tx, _oldest_blocked("SELECT namespace, key FROM palm_tasks WHERE number {numbers}"))
     *_, checked, unblocked = yield [
         *tx.locking_namespace(),
-        tx.with_numbers(f"{check} RETURNING number, finished_at IS NULL OR is_watched = 0", numbers),
+        tx.with_numbers(f"{check} RETURNING number, {is_settled}", numbers),
         tx.with_numbers(f"{unblock} RETURNING {WAITING}", numbers, *[tx.now] * 3),
     ]
     return PassedKeys({number for number, is_settled in checked if is_settled}, unblocked)
 
 
-def _unblock_sql(tx: TaskTransaction, keys: str, others: str = "") -> str:
-    """Return the statement that unblocks the oldest tasks for which each key has slots, and any `others`.
+def yield_turns(tx: TaskTransaction, numbers: Collection[int]) -> None:
+    """Pass on the slots of up to `MAX_PASSED_KEYS` tasks that were just parked for a snooze. This commits.
 
-    `keys` is a query for namespaces and keys, and `others` one for row numbers. The first three parameters are the
-    current time. The cost does not depend on how many tasks wait for a key.
+    A snooze has no limit, so by row number the oldest tasks of a key could take turns forever. Each slot therefore goes
+    to the oldest task that has never started, or else to the next after the one that has snoozed.
     """
-    oldest = f"SELECT ({next_blocked('0')}) FROM ({keys}) AS task"
+    snoozed = "SELECT namespace, key, MAX(number) AS number FROM palm_tasks WHERE number {numbers} GROUP BY 1, 2"
+    fresh, following = next_blocked("0", "started_at IS NULL"), next_blocked("task.number")
+    unblock = _unblock_sql(tx, f"SELECT COALESCE(({fresh}), ({following})) FROM ({snoozed}) AS task")
+
+    def run() -> Queries[list[Row]]:
+        statement = tx.with_numbers(f"{unblock} RETURNING {WAITING}", numbers, *[tx.now] * 3)
+        return (yield [*tx.locking_namespace(), statement])[-1]
+
+    tx.reuse_plans()
+    tx.notify_waiting(tx.run(run(), commits=True))
+
+
+def wake(tx: TaskTransaction, server: str, due: Sequence[Row]) -> Queries[None]:
+    """Make locked tasks ready, or blocked if they are parked. Each row begins with `number, is_blocked`."""
+    if parked := [number for number, is_blocked, *_ in due if is_blocked < 0]:
+        tx.notify(server, f"{CHECK} {min(parked)}")
+    yield from tx.change_waiting("state = 'ready'", first_column(due))
+
+
+def _oldest_blocked(keys: str) -> str:
+    return f"SELECT ({next_blocked('0')}) FROM ({keys}) AS task"
+
+
+def _unblock_sql(tx: TaskTransaction, heads: str, others: str = "") -> str:
+    """Return the statement that unblocks as many tasks of each key as it has slots for, and any `others`.
+
+    Both arguments are queries for row numbers, and `heads` has the task of each key whose turn it is. The first three
+    parameters are the current time. The cost does not depend on how many tasks wait for a key.
+    """
     in_turn = (
         "WITH RECURSIVE turn (number, spare_slots, position) AS ("
-        f"SELECT task.number, ({SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number {tx.is_among(oldest)} "
+        f"SELECT task.number, ({SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number {tx.is_among(heads)} "
         f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, position + 1 FROM turn "
         f"WHERE number IS NOT NULL AND spare_slots > 0 AND position < {MAX_UNBLOCKED_TASKS}) "
         "SELECT number FROM turn WHERE spare_slots >= 0"
@@ -234,7 +276,8 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
         f"FROM {_EDGES} AS edge WHERE task = palm_tasks.number AND NOT EXISTS (SELECT 1 {parent} AND is_watched = 1 "
         f"AND finished_at IS NULL)) THEN 1 ELSE 0 END, {_CHECKED} WHERE needs_check = 2 AND number {{numbers}}"
     )
-    tx.defer_for_tasks(_unblock_sql(tx, _AFFECTED_KEYS, _AFFECTED_WITHOUT_KEY), numbers, *[tx.now] * 3)
+    unblock = _unblock_sql(tx, _oldest_blocked(_AFFECTED_KEYS), _AFFECTED_WITHOUT_KEY)
+    tx.defer_for_tasks(unblock, numbers, *[tx.now] * 3)
 
 
 def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
@@ -244,14 +287,15 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     tx.plan_afresh()
     find_unblocked = tx.query_tasks(_unblocked_query(tx), numbers, tx.namespace)
     find_affected = tx.query_tasks(
-        f"SELECT number, server, needs_check, {IS_UNDECIDED} FROM palm_tasks "
-        f"WHERE (needs_check = 1 OR run_when IS NOT NULL) AND number IN ({_AFFECTED})",
+        f"SELECT number, server, needs_check, {IS_UNDECIDED}, {_MAY_NEED_PARKING} FROM palm_tasks "
+        f"WHERE (needs_check = 1 OR run_when IS NOT NULL OR is_unordered = 1) AND number IN ({_AFFECTED})",
         numbers,
     )
     unblocked, affected = tx.run(together(find_unblocked, find_affected))
     tx.notify_waiting(unblocked)
-    changed = set(decide(tx, [number for number, _, _, is_undecided in affected if is_undecided]))
-    left = {number: server for number, server, needs_check, _ in affected if needs_check or number in changed}
+    changed = set(decide(tx, [number for number, _, _, is_undecided, _ in affected if is_undecided]))
+    changed.update(_park_delayed(tx, [number for number, *_, may_need_parking in affected if may_need_parking]))
+    left = {number: server for number, server, needs_check, *_ in affected if needs_check or number in changed}
     for server in sorted(set(left.values())):
         tx.notify(server, f"{CHECK} {min(left)}")
     rows = tx.for_tasks(
@@ -277,6 +321,13 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     if rows:
         tx.notify_finished(oldest_parents)
     return set(left)
+
+
+def _park_delayed(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
+    """Park those of the tasks whose parents are done but whose delay has not passed, and return them."""
+    is_delayed = f"state || '' = 'scheduled' AND not_before > ? AND {_has_no_parents('palm_tasks')}"
+    changes = f"due_at = not_before, {PARK_IF_UNORDERED}"
+    return tx.update_waiting(changes, numbers, tx.now, where=f"{_MAY_NEED_PARKING} AND {is_delayed}")
 
 
 def _unblocked_query(tx: TaskTransaction) -> str:

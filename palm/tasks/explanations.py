@@ -33,6 +33,12 @@ _OVERDUE_PARENT = (
     "AND finished_at IS NOT NULL AND holder IS NOT NULL LIMIT 1"
 )
 
+_IDLE_OCCUPANT = (
+    "SELECT id FROM palm_tasks WHERE namespace = ? AND key = ? AND finished_at IS NULL AND is_blocked BETWEEN 0 AND 0 "
+    "AND is_unordered = 0 AND state || '' = 'scheduled' AND due_at > ? AND due_at <> COALESCE(paced_until, 0) "
+    "ORDER BY is_blocked, number LIMIT 1"
+)
+
 
 class Holder(NamedTuple):
     """A task whose function has not returned, and holds up other work. `id` is "" if the task was deleted.
@@ -121,11 +127,19 @@ def _why_held(table: TaskTable, info: TaskInfo) -> str:
     if holder is not None:
         return f"it is waiting for its earlier run on {holder} to return"
     if info.is_blocked:
-        turn = f"it is waiting for an earlier task with {key_text(key)}"
-        if info.limit is not None:
-            turn += f", which has a limit of {info.limit:,}"
-        return "; ".join([turn, *map(str, holders(table, key)[:MAX_NAMED_HOLDERS])])
+        return _why_without_slot(table, info, key)
     return _why_unclaimed(table, info, Lane(*lane))
+
+
+def _why_without_slot(table: TaskTable, info: TaskInfo, key: str) -> str:
+    with table.reading() as tx:
+        [is_unordered] = table.find(tx.raw, info.id, "is_unordered")
+        idle = tx.execute(_IDLE_OCCUPANT, [table.namespace, key, tx.now])
+    turn = f"it is waiting for {'a free slot of' if is_unordered else 'an earlier task with'} {key_text(key)}"
+    if info.limit is not None:
+        turn += f", which has a limit of {info.limit:,}"
+    hint = "task {!r} keeps its slot during a retry, snooze or delay, which ordered=False would prevent"
+    return "; ".join([turn, *map(str, holders(table, key)[:MAX_NAMED_HOLDERS]), *(hint.format(id) for (id,) in idle)])
 
 
 def _why_unclaimed(table: TaskTable, info: TaskInfo, lane: Lane) -> str:

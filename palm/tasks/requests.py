@@ -176,7 +176,8 @@ class EnqueueOptions(NamedTuple):
             columns["start_by"] = start_by
         # A dispatcher checks a whole key through any of its tasks, and flagging 100,000 would hold up other keys.
         # A task with a given id may exist already, and so cannot stand for the others.
-        flags_first = self.key is not None and self.after_ids is None and not has_given_ids
+        is_parked = self._is_parked(now)
+        flags_first = self.key is not None and self.after_ids is None and not has_given_ids and not is_parked
         if is_blocked:
             columns |= {"key": self.key, "not_before": due_at if is_delayed else None}
             if self.when == "done":
@@ -186,6 +187,8 @@ class EnqueueOptions(NamedTuple):
             columns |= {"is_blocked": 1, "is_watched": int(self.key is not None), "key_limit": self.limit}
             columns |= {"key_rate": self.key_rate, "is_unordered": None if self.is_ordered else 1}
             columns["needs_check"] = None if flags_first else 1
+            if is_parked:
+                columns |= {"is_blocked": -1, "due_at": due_at, "not_before": None, "needs_check": None}
             columns = {name: value for name, value in columns.items() if value is not None}
         else:
             columns["due_at"] = due_at
@@ -214,9 +217,13 @@ class EnqueueOptions(NamedTuple):
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
         return ids, [*probe, _delete_expired(dialect, namespace, reused, now), insert] if reused else [*probe, insert]
 
+    def _is_parked(self, now: float) -> bool:
+        """Whether tasks that are added at this time wait for their delay without queueing for their key."""
+        return not self.is_ordered and self.after_ids is None and (self.at or now + self.delay_s) > now
+
     def notice(self, now: float) -> str:
         """Return the notice for tasks that are added at this time, with `#` in the place of the first row number."""
-        if self.is_blocked:
+        if self.is_blocked and not self._is_parked(now):
             return f"{CHECK} #"
         due_at = self.at or now + self.delay_s
         return f"{DUE} {due_at}" if due_at > now else f"{READY} # {lane_tag(self.queue.key)}"

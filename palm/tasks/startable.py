@@ -11,11 +11,14 @@ from palm.tasks.blocking import SAME_KEY, SPARE_SLOTS, next_blocked
 from palm.tasks.transaction import listed_ids
 
 _HAS_TURN = (
-    f"task.number = (SELECT number {SAME_KEY} AND finished_at IS NULL ORDER BY is_blocked, number LIMIT 1) "
+    f"task.number = (SELECT number {SAME_KEY} AND finished_at IS NULL AND is_blocked >= 0 "
+    "ORDER BY is_blocked, number LIMIT 1) "
     f"AND NOT EXISTS (SELECT 1 {SAME_KEY} AND key_holder IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
     "AND key_holder IS NOT NULL)"
 )
-"""The task is the oldest with its key, which no function holds unless its dispatcher has died."""
+"""The task is the oldest with its key that is not parked, and no function holds that key unless its dispatcher has
+died.
+"""
 
 _HAS_SPARE_SLOT = f"task.key_limit > 1 AND task.number = ({next_blocked('0')}) AND ({SPARE_SLOTS}) >= 0"
 

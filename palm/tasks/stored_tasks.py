@@ -96,7 +96,7 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
         tries=tries,
         key=row.key if is_users_key(row.key) else None,
         start_by=row.start_by,
-        is_blocked=bool(row.is_blocked) and row.finished_at is None,
+        is_blocked=row.is_blocked > 0 and row.finished_at is None,
         name=row.name,
         limit=row.key_limit,
         progress=decode_progress(row.uncommitted_progress or row.progress),

@@ -33,6 +33,7 @@ class Task:
     headers: dict[str, str] = field(default_factory=dict)
     key: str | None = None
     limit: int | None = None
+    is_ordered: bool = True
     unique: str | None = None
     """Set only if the task can absorb others."""
     parents: list[Task] = field(default_factory=list)
@@ -42,6 +43,8 @@ class Task:
 
     state: str = "scheduled"
     is_blocked: bool = False
+    is_parked: bool = False
+    """Whether it has freed its key's slot until it is due."""
     is_undecided: bool = False
     """Whether it has a `when`, and its parents have yet to end."""
     is_deleted: bool = False
@@ -100,6 +103,11 @@ class Task:
     def has_ended(self) -> bool:
         """Whether it has finished, and its function has returned."""
         return not self.is_unfinished and not self.claim
+
+    @property
+    def waits_for_parents(self) -> bool:
+        needs_success = self.when == "done" and any(parent.state != "done" for parent in self.parents)
+        return needs_success or self.is_undecided
 
     @property
     def ready_at(self) -> float:
@@ -178,8 +186,8 @@ class PlainTable:
 
     def absorbing(self, new: Task, unique: str) -> list[Task]:
         """Return the newest of the tasks that can stand for a new one."""
-        same = unique, new.route, new.payload
-        twins = [task for task in self.tasks if (task.unique, task.route, task.payload) == same]
+        same = unique, new.route, new.payload, new.headers
+        twins = [task for task in self.tasks if (task.unique, task.route, task.payload, task.headers) == same]
         twins = [task for task in twins if task.is_unfinished and task.started_at is None]
         return [task for task in twins if task.enqueued_at == twins[-1].enqueued_at]
 
@@ -210,7 +218,7 @@ class PlainTable:
     def finish(self, task: Task, error: type | None) -> None:
         task.state = {None: "done", palm.JobCancelled: "cancelled"}.get(error, "failed")
         task.error, task.finished_at, task.visiting, task.is_blocked = error, self.now, None, False
-        task.is_snoozed = False
+        task.is_snoozed = task.is_parked = False
         if task.state == "failed":
             self.failures.append(task.id)
 
@@ -231,7 +239,7 @@ class PlainTable:
         """Return these tasks, and those that a replay revives with them."""
         found = list(tasks)
         for task in self.tasks:
-            has_failed = task.error is palm.DependencyFailed and task.kept_until > self.now and not task.is_deleted
+            has_failed = task.error is palm.DependencyFailed and self.exists(task)
             if has_failed and task not in found and any(parent in found for parent in task.parents):
                 found.append(task)
         return found
@@ -325,20 +333,38 @@ class PlainTable:
             self.finish(task, palm.DeadlineExpired)
         self.fail_dependents()
 
-    def unblock(self, still_blocked: set[str]) -> None:
+    def unblock(self, still_blocked: set[str], still_scheduled: set[str]) -> None:
         """Unblock the tasks whose turn it is. If the rules leave a choice, follow the journal's `still_blocked`."""
+        self._park_and_requeue(still_blocked, still_scheduled)
         keys_in_demand = set[str | None]()
         for task in self.tasks:
             if task.is_blocked:
-                needs_success = task.when == "done" and any(parent.state != "done" for parent in task.parents)
-                has_parents = needs_success or task.is_undecided
-                if has_parents or task.key in keys_in_demand or not self._has_turn(task, still_blocked):
+                if task.waits_for_parents or task.key in keys_in_demand or not self._has_turn(task, still_blocked):
                     keys_in_demand |= {task.key} - {None}
                 else:
                     task.is_blocked = task.has_used_turn = False
                     task.due_at = max(task.due_at, self.now)
             if task.state == "scheduled" and not (task.is_blocked or task.is_snoozed) and task.due_at <= self.now:
                 task.state = "ready"
+
+    def _park_and_requeue(self, still_blocked: set[str], still_scheduled: set[str]) -> None:
+        """A slot may have been passed on before a parked task was due, so follow the journal for keys that have one."""
+        unordered = [task for task in self.tasks if not task.is_ordered]
+        for task in unordered:
+            if task.is_blocked and not task.waits_for_parents and task.due_at > self.now:
+                reach("a task frees its slot for a delay after its parents" if task.parents else "a task is parked")
+                task.is_blocked, task.is_parked = False, True
+            elif task.is_parked and task.due_at <= self.now and not (task.is_snoozed and task.id in still_scheduled):
+                task.is_blocked, task.is_parked, task.is_snoozed = True, False, False
+                if task.id in still_blocked:
+                    reach("a parked task has to wait for a slot")
+        for task in self.tasks:
+            if task.is_blocked and task.id not in still_blocked and task.key in {one.key for one in unordered}:
+                earlier = [other for other in self.tasks[: self.tasks.index(task)] if other.key == task.key]
+                is_passed = [other.is_blocked and other.is_ordered and not other.started_at for other in earlier]
+                assert not task.waits_for_parents and not any(is_passed) and self._has_slot(task), task.id
+                task.is_blocked = task.has_used_turn = False
+                task.due_at = max(task.due_at, self.now)
 
     def wake_snoozed(self, still_scheduled: set[str]) -> None:
         """Queue each snoozed task whose lane has no task that was ready before it, or that has a turn. Several may be
@@ -370,15 +396,21 @@ class PlainTable:
         same_lane = [other for other in self.tasks if (other.server, other.lane) == (task.server, task.lane)]
         return any(other.state == "ready" and not other.claim and other.ready_at < task.due_at for other in same_lane)
 
+    def _unblocked_with(self, key: str | None) -> list[Task]:
+        same_key = [task for task in self.tasks if task.key == key]
+        return [task for task in same_key if task.is_unfinished and not (task.is_blocked or task.is_parked)]
+
+    def _has_slot(self, task: Task) -> bool:
+        running = [other for other in self.tasks if other.key == task.key and other.claim]
+        occupants = {*self._unblocked_with(task.key), *running}
+        return not task.claim and len(occupants) < min(one.limit or 1 for one in (task, *occupants))
+
     def _has_turn(self, task: Task, still_blocked: set[str]) -> bool:
         if task.key is None:
             return True
-        same_key = [other for other in self.tasks if other.key == task.key]
-        unblocked = [other for other in same_key if other.is_unfinished and not other.is_blocked]
-        occupants = {*unblocked, *(other for other in same_key if other.claim)}
-        if task.claim or len(occupants) >= min(one.limit or 1 for one in (task, *occupants)):
+        if not self._has_slot(task):
             return False
-        unclaimed = [other for other in unblocked if not other.has_used_turn]
+        unclaimed = [other for other in self._unblocked_with(task.key) if not other.has_used_turn]
         if any(other.started_at is None and _could_overtake(task, other, self.now) for other in unclaimed):
             reach("a task waits so as not to overtake")
             return False

@@ -16,7 +16,9 @@ from palm.ports.journal import Journal
 from palm.tasks import blocking, notices
 from palm.tasks.dispatch import timers
 from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.outcomes import Outcome
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.settler import Settler
 from palm.tasks.roster import Roster
 from palm.tasks.transaction import TaskTransaction, task_transaction
 
@@ -76,6 +78,11 @@ class TableDispatcher:
 
     def settle(self, numbers: Collection[int]) -> None:
         blocking.settle(self.transaction, numbers, with_keys=numbers)
+
+    def on_stored(self, outcomes: list[Outcome], to_settle: list[int]) -> None:
+        settler = Settler(self.server, self.transaction)
+        settler.on_stored(outcomes)
+        settler.work(to_settle)
 
     def queue_snoozed(self) -> None:
         with self.transaction() as tx:

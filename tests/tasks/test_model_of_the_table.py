@@ -59,6 +59,7 @@ OPTIONS = {
     "expires": [0, 4, 12, 40],
     "key": ["k", "k", "k", "j"],
     "limit": [1, 2, 3, 3],
+    "ordered": [False],
     "unique": ["u", "u", "v"],
     "after": [1, 1, 2],
     "when": ["failed", "failed", "ended"],
@@ -79,6 +80,8 @@ OPTIONAL_STEPS = [
         "replace_dispatcher",
         "crash_repeatedly",
         "recall_and_move",
+        "park_tasks_of_one_key",
+        "claim_too_late",
     ),
 ]
 TICK_S = 1 / 64
@@ -122,6 +125,7 @@ class Namespace:
         self.routes = rng.choices(ROUTES, k=rng.randint(1, 3))
         self.option_rates = {name: rng.choice([0, 0, 0.3, 0.7]) for name in OPTIONS}
         self.option_rates["limit"] = rng.choice([0, 0.7, 1])
+        self.option_rates["ordered"] = rng.choice([0, 0.5, 1])
         self.option_rates["keep"] = 0.7
         self.endings = ["return", *rng.sample(ENDINGS, 4)]
 
@@ -150,11 +154,13 @@ class Namespace:
             {
                 "enqueue": unfinished < 7,
                 "enqueue_for_one_key": unfinished < 6,
+                "park_tasks_of_one_key": unfinished < 6,
                 "enqueue_dependents": 0 < unfinished < 7,
                 "run_batch": unfinished < 6,
                 "snooze_in_a_crowd": unfinished < 6,
                 "end_parents_of_condition": unfinished < 6,
                 "replay_after_checkpoint": unfinished < 6,
+                "claim_too_late": unfinished < 6,
                 "claim": states["ready"],
                 "crash_repeatedly": states["ready"],
                 "follow_new_task": unfinished < 9,
@@ -188,6 +194,27 @@ class Namespace:
         for task in [task for task in self.plain.tasks if task.key == key and task.limit is None][::-1]:
             self.cancel(task)
             self.check()
+
+    def park_tasks_of_one_key(self) -> None:
+        """Let tasks with `ordered=False` wait for a delay, a retry or a snooze, while later ones want their slots."""
+        routes, rates, first = self.routes, self.option_rates, len(self.plain.tasks)
+        self.routes, self.option_rates = routes[:1], {}
+        shared = {"key": f"key {next(self.numbers)}", "limit": self.rng.choice([None, 2]), "ordered": False, "keep": 4}
+        self.enqueue(**shared)
+        self.check()
+        self.enqueue(self.rng.choice([None, self.plain.tasks[-1:]]), delay=12, **shared)
+        self.check()
+        self.enqueue(**shared | {"ordered": self.rng.random() < 0.3})
+        self.routes, self.option_rates = routes, rates
+        for _ in range(8):
+            self.check()
+            tasks = [task for task in self.plain.tasks[first:] if task.state in ("ready", "running")]
+            if not tasks or self.rng.random() < 0.2:
+                self.wait(4)
+            elif (task := self.rng.choice(tasks)).claim:
+                self.end_claims(self.rng.choice(["return", "retry", "snooze"]), task)
+            else:
+                self.claim(task, 1)
 
     def enqueue_dependents(self) -> None:
         for parents in 1, 2:
@@ -226,6 +253,7 @@ class Namespace:
         options |= given
         if "key" not in options:
             options.pop("limit", None)
+            options.pop("ordered", None)
         picked = [self.pick("waiting", "running") for _ in range(options.pop("after", 0))]
         parents = parents or list(dict.fromkeys(filter(None, picked)))
         if not parents:
@@ -263,6 +291,7 @@ class Namespace:
         keep = options.get("keep", KEEP_S)
         task.keep_s, task.priority = inf if keep is None else keep, options.get("priority", 0)
         task.key, task.limit, task.headers = options.get("key"), options.get("limit"), options.get("headers", {})
+        task.is_ordered = options.get("ordered", True)
 
     def add(self, task: Task, unique: str | None) -> list[str]:
         """Add a task to the plain table, and return the ids that may stand for it."""
@@ -361,6 +390,8 @@ class Namespace:
             paused.add(target)
         else:
             resumed = {one for one in paused if target in ("", one, one.partition(".")[0])}
+            for dispatcher in self.dispatchers:  # only living ones are notified
+                dispatcher.beat()
             assert self.table.resume(target) == sorted(resumed)
             paused -= resumed
         assert self.table.paused() == sorted(paused)
@@ -399,6 +430,13 @@ class Namespace:
             self.plain.start(task, dispatcher.id, claim)
             self.held[claim] = dispatcher, task
 
+    def claim_too_late(self) -> None:
+        self.enqueue(expires=4, keep=12)
+        self.check()
+        if (task := self.plain.tasks[-1]).state == "ready" and (task.start_by or 0) > Clock.now:
+            self.set_time(task.start_by)
+            self.claim(task, 5)
+
     def end_claims(self, ending: str = "", *only: Task) -> None:
         """Store outcomes for some of one dispatcher's claims."""
         if not self.held:
@@ -421,7 +459,7 @@ class Namespace:
     def record(self, dispatcher: TableDispatcher, outcomes: list[Outcome]) -> None:
         with dispatcher.transaction() as tx:
             to_settle = tx.run(dispatcher.claims.record(tx, outcomes, lambda lane: lane.target.server))
-        dispatcher.settle(to_settle)
+        dispatcher.on_stored(outcomes, to_settle)
 
     def release(self, claim: Claim) -> None:
         _, task = self.ended[claim] = self.held.pop(claim)
@@ -477,6 +515,7 @@ class Namespace:
                 if retry.tries > task.failed_tries or error.kind == SNOOZED:  # otherwise it waits for a deploy
                     task.crashes, task.start_by = 0, None
                 task.state, task.due_at, task.failed_tries = "scheduled", plain.now + retry.delay / 1e9, retry.tries
+                task.is_parked = not task.is_ordered
                 task.stage, task.inputs = retry.stage, (retry.payload,) if retry.payload else task.inputs
                 task.replay_from = "stage" if is_past_once else task.replay_from
             case Crashed():
@@ -758,8 +797,9 @@ class Namespace:
         infos = self.table.latest(limit=1_000)
         self.fire_schedule()
         self.plain.expire()
-        self.plain.unblock({info.id for info in infos if info.is_blocked})
-        self.plain.wake_snoozed({info.id for info in infos if info.due_at is not None})
+        still_scheduled = {info.id for info in infos if info.due_at is not None}
+        self.plain.unblock({info.id for info in infos if info.is_blocked}, still_scheduled)
+        self.plain.wake_snoozed(still_scheduled)
         return infos
 
     def work(self) -> None:
@@ -923,13 +963,16 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     "a task snoozes",
     "a snoozed task takes a turn",
     "a snoozed task waits behind others",
+    "a task is parked",
+    "a task frees its slot for a delay after its parents",
+    "a parked task has to wait for a slot",
     "a later stage finds its checkpoint",
     "an input has changed",
 )
 @pytest.mark.usefixtures("own_clock", "collected_log")
 def test_table_is_a_plain_list() -> None:
     with closing(PooledJournal(MemoryDatabase())) as journal:
-        random_examples(26)(lambda seed: run_example(NotifyingJournal(journal), seed))()
+        random_examples(40)(lambda seed: run_example(NotifyingJournal(journal), seed))()
 
 
 @pytest.mark.usefixtures("own_clock", "collected_log")

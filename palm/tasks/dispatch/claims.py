@@ -86,7 +86,7 @@ _FAIL_WHILE_RUNNING = f"{FAIL}, failed_tries = 0"
 _FAIL_AND_END_CLAIM = f"{_FAIL_WHILE_RUNNING}, {_END_CLAIM}"
 _SCHEDULE = (
     "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "
-    "resume_payload = COALESCE(?, resume_payload)"
+    f"resume_payload = COALESCE(?, resume_payload), {blocking.PARK_IF_UNORDERED}"
 )
 _DELAY = f"{_SCHEDULE}, {_RELEASE}"
 _RETRY = f"{_SCHEDULE}, {_END_CLAIM}, start_by = NULL, crashes = 0"
@@ -361,9 +361,10 @@ class Claims:
         # The tasks that are still held change next. Wait for them now, before new claims lock further tasks.
         lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
         held_claim = f"SELECT claim FROM palm_tasks AS held WHERE held.number = palm_tasks.number {lock}"
+        must_settle = "is_watched = 1 AND (state NOT IN ('ready', 'scheduled') OR is_blocked < 0)"
         # The condition leaves out the usual task, which is done and which nothing waits for.
         rows = yield from tx.query_tasks(
-            f"SELECT is_watched, CASE WHEN holder = ? THEN ({held_claim}) END, {WAITING} FROM palm_tasks "
+            f"SELECT {must_settle}, CASE WHEN holder = ? THEN ({held_claim}) END, {WAITING} FROM palm_tasks "
             "WHERE (is_watched = 1 OR holder IS NOT NULL OR finished_at IS NULL) AND number {numbers}",
             numbers,
             self._dispatcher,
@@ -372,8 +373,8 @@ class Claims:
         self.not_done = {number for _, _, number, _, state, *_ in rows if state != "done"}
         to_settle = []
         still_held = set()
-        for is_watched, serial, number, _, state, *_ in rows:
-            if is_watched and state not in ("ready", "scheduled"):
+        for is_unsettled, serial, number, *_ in rows:
+            if is_unsettled:
                 to_settle.append(number)
             if serial is not None:
                 still_held.add((number, serial))

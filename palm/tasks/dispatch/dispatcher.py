@@ -508,7 +508,7 @@ class Dispatcher:
 
         # The transaction has committed.
         self._progress.forget(stored)
-        self._settler.with_keys.update(outcome.claim.number for outcome in outcomes if outcome.claim.key is not None)
+        self._settler.on_stored(outcomes)
         self._held.on_stored()  # before `_accept`, which may add outcomes
         if self._django:
             self._django.on_stored(outcomes)

@@ -6,10 +6,11 @@ It works in batches, one of each kind in an iteration of the dispatcher, so that
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import Callable, Collection
+from typing import Callable, Collection, Sequence
 
 from palm.tasks import blocking, conditions
 from palm.tasks.dispatch.expiry import Expiry
+from palm.tasks.dispatch.outcomes import Failed, Outcome
 from palm.tasks.queries import Queries, together
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
@@ -20,8 +21,8 @@ class Settler:
     def __init__(self, server: str, transaction: Callable[[], AbstractContextManager[TaskTransaction]]) -> None:
         self._server = server
         self._transaction = transaction
-        self.with_keys: set[int] = set()
-        """Those of the tasks for the next `work` that are known to have a key."""
+        self._has_snoozed: dict[int, bool] = {}
+        """The tasks with a key whose outcomes were stored since the last `work`, and whether each has snoozed."""
         self._check_from: int | None = None
         """The row number from which there may be tasks to settle, or None if there are none."""
         self._undecided_from = 0
@@ -47,6 +48,11 @@ class Settler:
         if self._check_from is None or first < self._check_from:
             self._check_from = first
 
+    def on_stored(self, outcomes: Sequence[Outcome]) -> None:
+        for outcome in outcomes:
+            if outcome.claim.key is not None:
+                self._has_snoozed[outcome.claim.number] = isinstance(outcome, Failed) and outcome.is_snooze
+
     def search(self, tx: TaskTransaction) -> Queries[None]:
         """Find the work that no notice has announced."""
         (decided, self._undecided_from), unchecked, self._late_servers, self._must_delete = yield from together(
@@ -59,9 +65,12 @@ class Settler:
 
     def work(self, numbers: Collection[int]) -> None:
         """Settle these tasks, whose outcomes were just stored, and do a batch of each kind of other work."""
-        with_keys, self.with_keys = self.with_keys, set()
+        has_snoozed, self._has_snoozed = self._has_snoozed, {}
+        if parked := [number for number in numbers if has_snoozed.get(number)]:
+            with self._transaction() as tx:
+                blocking.yield_turns(tx, parked[: blocking.MAX_PASSED_KEYS])
         if numbers or self._has_tasks_to_find:
-            self._settle({number: number in with_keys for number in numbers})
+            self._settle({number: number in has_snoozed for number in numbers})
         if self._must_delete:
             with self._transaction() as tx:
                 self._must_delete = self._expiry.delete(tx)

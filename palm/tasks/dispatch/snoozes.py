@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from math import inf
 
+from palm.tasks import blocking
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
 from palm.tasks.states import IS_SNOOZED
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
 BATCH_TASKS = 100
 """How many snoozed tasks of a lane one transaction looks at, unless a claim can take more."""
@@ -76,11 +77,12 @@ class Snoozes:
         )
         numbers = _in_claim_order([number for _, number in sorted(rows)], self._lanes.claim_size(lane))
         # Another dispatcher may have queued one meanwhile, and it may even have snoozed again.
-        sql = "SELECT number FROM palm_tasks WHERE state || '' = 'scheduled' AND due_at <= ? AND number {numbers}"
+        is_due = "state || '' = 'scheduled' AND due_at <= ?"
+        sql = f"SELECT number, is_blocked FROM palm_tasks WHERE {is_due} AND number {{numbers}}"
         locked = yield from tx.query_tasks(f"{sql} {tx.skip_changing}", numbers, until)
         self._lanes.use_snooze_turns(lane, len(locked))
         _, left = yield from together(
-            tx.change_waiting("state = 'ready'", first_column(locked)),
+            blocking.wake(tx, self._server, locked),
             query(f"SELECT due_at {_DUE_IN_LANE} ORDER BY due_at LIMIT 1", [*start, tx.now, *line]),
         )
         if left:

@@ -9,12 +9,13 @@ from __future__ import annotations
 from math import inf, nextafter
 
 from palm.ports.journal import Row
+from palm.tasks import blocking
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.snoozes import Snoozes
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
 from palm.tasks.states import IS_SNOOZED
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
 SNOOZED_POLL_S = 0.5
 """How often to look whether the tasks ahead of a snoozed one are gone. No notice says that another has claimed them."""
@@ -56,11 +57,11 @@ class DueTimer:
             together(self._snoozes.find_due(tx, self._since), _lock_due(tx, self._server, self._since))
         )
         if due:
-            _, self._since = due[-1]
+            *_, self._since = due[-1]
         if len(due) < MAX_SWEEP_TASKS:
             # Snoozed tasks stay in the index, so move past them. Otherwise the timer would fire again at once.
             self._since = max(self._since, nextafter(last_snoozed_at, inf))
-        tx.run(together(tx.change_waiting("state = 'ready'", first_column(due)), self.poll(tx)))
+        tx.run(together(blocking.wake(tx, self._server, due), self.poll(tx)))
 
     def queue_snoozed(self, tx: TaskTransaction) -> None:
         """Make the snoozed tasks ready whose turn has come. Call this after the transaction's claims."""
@@ -95,7 +96,7 @@ def next_due(tx: TaskTransaction, server: str, since: float, declared: str) -> Q
 def _lock_due(tx: TaskTransaction, server: str, since: float) -> Queries[list[Row]]:
     """Lock a batch of the delayed tasks that are due and have not snoozed. Returns their rows and times, in order."""
     return query(
-        f"SELECT number, due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
+        f"SELECT number, is_blocked, due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
         f"AND NOT {IS_SNOOZED} ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
         [tx.namespace, server, since, tx.now],
     )
