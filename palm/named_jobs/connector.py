@@ -426,6 +426,11 @@ class FileConnector(Connector):
         return {}
 
     @property
+    def _palm_needs_ids(self) -> bool:
+        """Whether this sink reads the ids or sequence numbers of an `Output`."""
+        return True
+
+    @property
     def _palm_takes_tables(self) -> bool:
         """Whether this is an open sink that has `_palm_write_tables`."""
         return False

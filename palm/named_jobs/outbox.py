@@ -17,7 +17,7 @@ from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
-from palm.named_jobs.outbox_rows import decode_form, expand_blocks, size_of_row
+from palm.named_jobs.outbox_rows import decode_form, expand_blocks, load_payloads, size_of_row
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
 from palm.named_jobs.records import pack, pack_error, results_of
@@ -137,8 +137,9 @@ class OutboxWriter:
             messages = list(chain.from_iterable(_unpack_messages(data) for _, data in rows))
             form = decode_form(rows[-1][0])
             rejected = []
-            if not self._write_with_tables(output_id(last_commit), messages, form):
-                if any(map(attrgetter("block_row"), messages)):
+            has_blocks = any(map(attrgetter("block_row"), messages))
+            if not (has_blocks and self._write_blocks(output_id(last_commit), messages, form)):
+                if has_blocks:
                     messages = list(chain.from_iterable(expand_blocks(self._journal, self._job.id, messages)))
                 rejected = write_isolating_rejections(
                     self._write_output,
@@ -165,10 +166,23 @@ class OutboxWriter:
     def _full_bytes(self) -> int:
         return MAX_BLOCK_OUTPUT_BYTES if self._has_tables and self._has_written else MAX_OUTPUT_BYTES
 
-    def _write_with_tables(self, id: str, messages: list[MessageResults], form: StringForm) -> bool:
-        """Write the workers' tables in place of their blocks. Returns False if the output must be written as usual."""
-        if not self._has_tables or not isinstance(self._sink, FileConnector):
+    def _write_blocks(self, id: str, messages: list[MessageResults], form: StringForm) -> bool:
+        """Write to files without dividing the blocks into messages. Returns False if the sink needs those."""
+        if not isinstance(self._sink, FileConnector) or self._sink._palm_needs_ids or self._is_repeating:
             return False
+        if self._has_tables and self._write_with_tables(self._sink, id, messages, form):
+            return True
+        payloads = load_payloads(self._journal, self._job.id, messages)
+        try:
+            self._write_output(Output(id, [], payloads, form, self._traits.types.result()))
+        except ResultRejected:
+            return False
+        return True
+
+    def _write_with_tables(
+        self, sink: FileConnector, id: str, messages: list[MessageResults], form: StringForm
+    ) -> bool:
+        """Write the workers' tables in place of their blocks. Returns False if they do not fit."""
         tables = self._traits.tables
         cached = [message.block_row and tables.pop(message.sequence or 0, None) for message in messages]
         uncached = [message for message, stream in zip(messages, cached, strict=True) if not stream]
@@ -182,7 +196,7 @@ class OutboxWriter:
             else:
                 others += (expanded := next(expansions))
                 result_count += sum(len(results_of(other.results)) for other in expanded)
-        write = partial(self._sink._palm_write_tables, output_of(id, others, form, self._traits), streams)
+        write = partial(sink._palm_write_tables, output_of(id, others, form, self._traits), streams)
         return bool(streams) and self._journal.retry(write)
 
     def _write_output(self, output: Output) -> None:

@@ -11,7 +11,7 @@ from operator import attrgetter
 
 from palm.named_jobs.blocks.results import ResultBlock
 from palm.named_jobs.job_journal import JobJournal
-from palm.named_jobs.records import NumberedIds, unpack
+from palm.named_jobs.records import NumberedIds, results_of, unpack
 from palm.named_jobs.rejections import MessageResults
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Transaction
@@ -31,6 +31,23 @@ def size_of_row(stored_form: str, data_bytes: int) -> int:
 
 def expand_blocks(journal: JobJournal, job: int, messages: list[MessageResults]) -> list[list[MessageResults]]:
     """Return the single messages with results that each of the outbox's `messages` stands for."""
+    blocks = _load_blocks(journal, job, messages)
+    return [
+        [message] if message.block_row is None else _messages_of(blocks[message.sequence], message.id)
+        for message in messages
+    ]
+
+
+def load_payloads(journal: JobJournal, job: int, messages: list[MessageResults]) -> list[bytes]:
+    """Return the results of the messages that `expand_blocks` would return, without an object and an id for each."""
+    blocks = _load_blocks(journal, job, messages)
+    payloads: list[bytes] = []
+    for message in messages:
+        payloads += results_of(message.results) if message.block_row is None else blocks[message.sequence].payloads()
+    return payloads
+
+
+def _load_blocks(journal: JobJournal, job: int, messages: list[MessageResults]) -> dict[int | None, ResultBlock]:
     keys = sorted(set(filter(None, map(attrgetter("block_row"), messages))))
 
     def load(tx: Transaction) -> list[bytes]:
@@ -41,13 +58,7 @@ def expand_blocks(journal: JobJournal, job: int, messages: list[MessageResults])
         return [data for [(data,)] in found]
 
     rows = journal.transact(load, read_only=True) if keys else []
-    blocks: dict[int | None, ResultBlock] = {
-        block.first: block for data in rows for block in starmap(ResultBlock, unpack(data)[2:])
-    }
-    return [
-        [message] if message.block_row is None else _messages_of(blocks[message.sequence], message.id)
-        for message in messages
-    ]
+    return {block.first: block for data in rows for block in starmap(ResultBlock, unpack(data)[2:])}
 
 
 def _messages_of(block: ResultBlock, prefix: str) -> list[MessageResults]:

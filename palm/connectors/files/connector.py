@@ -320,6 +320,10 @@ class Files(FileConnector):
         return self._sink.find_unstorable(output)
 
     @property
+    def _palm_needs_ids(self) -> bool:
+        return type(self).write is not Files.write or self._sink is None or FORMATS[self._sink.format].is_whole
+
+    @property
     def _palm_takes_tables(self) -> bool:
         return type(self).write is Files.write and self._sink is not None and self._sink.takes_tables
 
