@@ -423,9 +423,11 @@ class TaskTable:
                 values = [self.namespace, function_pattern(function), function, time.time()]
             else:
                 where, values = self.condition(tx, states, server, function, key, limit)
+            newest = f"SELECT number FROM palm_tasks WHERE {where} ORDER BY number DESC LIMIT ?"
+            is_newest = TaskTransaction(tx, self.journal.dialect, self.namespace).is_among(newest)
             rows = tx.execute(
-                f"SELECT {'number' if function else columns} FROM palm_tasks WHERE number IN (SELECT number FROM "
-                f"palm_tasks WHERE {where} ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
+                f"SELECT {'number' if function else columns} FROM palm_tasks WHERE number {is_newest} "
+                "ORDER BY number DESC",
                 [*values, limit],
             )
         if not function:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import random
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from uuid import UUID
 
@@ -14,10 +14,11 @@ import pytest
 from palm.cli.main import main
 from palm.errors import BadRequest
 from palm.journal.pool import PooledJournal
+from palm.ports.journal import Transaction
 from palm.tasks.counts import error_groups
 from palm.tasks.requests import NewTask, request_for
 from palm.tasks.run_now import run_retries_now
-from palm.tasks.table import TaskTable, _stored_states
+from palm.tasks.table import TaskTable
 from palm.testing import Simulation
 from tests.tasks.table_dispatcher import MemoryDatabase
 from tests.tasks.test_incidents import ids, raised, table
@@ -105,6 +106,7 @@ def test_clients_list_by_the_key_that_enqueue_took(sim: Simulation, key) -> None
         client.tasks(key="")
 
 
+ROWS_READ = "SELECT CAST(SUM(pg_stat_get_xact_tuples_returned(oid)) AS INT) FROM pg_class WHERE relname ~ '^palm_task'"
 OPERATIONS = [
     *(
         partial(TaskTable.latest, state=state, server=server, limit=5, key=key)
@@ -145,19 +147,25 @@ def test_cost_on_sqlite_does_not_grow_with_the_journal() -> None:
 
 @pytest.mark.parametrize("table", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("analysed", ["never", "while empty", "when full"])
-def test_postgresql_reads_only_the_rows_that_it_lists(table: TaskTable, analysed: str) -> None:
+def test_postgresql_reads_only_the_rows_that_it_lists(table: TaskTable, analysed: str, monkeypatch) -> None:
     def analyse(moment: str) -> None:
         with table.journal.transaction() as tx:
             tx.execute("ANALYZE palm_tasks" if moment == analysed else "SELECT 1")
 
     analyse("while empty")
-    fill(table, 2_000)
+    fill(table, 4_000)
     analyse("when full")
-    for state in None, "waiting", "running", "done", "failed":
-        for key in "small", "large":
-            with table.journal.transaction(read_only=True) as tx:
-                where, values = table.condition(tx, _stored_states(state), "mail", "", key, 5)
-                sql = f"SELECT number FROM palm_tasks WHERE {where} ORDER BY number DESC LIMIT 5"
-                [(plan,)] = tx.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", values)
-            top = (json.loads(plan) if isinstance(plan, str | bytes) else plan)[0]["Plan"]
-            assert top["Shared Hit Blocks"] + top["Shared Read Blocks"] < 100, (state, key, plan)
+    transaction, counts = table.journal.transaction, []
+
+    @contextmanager
+    def counting(**options) -> Iterator[Transaction]:
+        with transaction(**options) as tx:
+            [(before,)] = tx.execute(ROWS_READ)
+            yield tx
+            counts.append(tx.execute(ROWS_READ)[0][0] - before)
+
+    monkeypatch.setattr(table.journal, "transaction", counting)
+    for operation in OPERATIONS * 2:
+        counts.clear()
+        operation(table)
+        assert counts and sum(counts) < 200, operation
