@@ -198,6 +198,7 @@ print("stored")
 """
 REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", id=7)'
 TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
+LONG_CRON = 'client.every("0," * 500 + "0 * * * *", "shop.clean")'
 
 BREAKS = {
     "members only": Break(
@@ -209,7 +210,7 @@ BREAKS = {
         programs=(Program(safer_servers.PROXY_WITHOUT_TOKEN, before="500 sold out", now="403"),),
     ),
     "error texts": Break(
-        "Raise `palm.ApplicationError` for texts that callers need",
+        "Only operators see an exception's text",
         programs=(Program(safer_servers.TEXT_FOR_CALL_TOKEN, before="500 sold out", now="only operators may see"),),
     ),
     "saved stores": Break(
@@ -248,7 +249,7 @@ BREAKS = {
         programs=(Program(TAKEN_PRIMARY_KEY, before="rows: 1", now="UNIQUE constraint failed"),),
     ),
     "no journal": Break(
-        "Give the sender the journal of the workers",
+        "`enqueue` and `every` need a journal",
         programs=(
             Program(ENQUEUE.format(None, 'client.enqueue("shop.ship")'), before="stored", now="BadRequest: no journal"),
         ),
@@ -256,6 +257,10 @@ BREAKS = {
     "ids of other routes": Break(
         "Give each route its own ids",
         programs=(Program(ENQUEUE.format("tasks.db", REUSED_ID), before="stored", now="another route"),),
+    ),
+    "long cron expressions": Break(
+        "Shorten a cron expression of over 1,000 characters",
+        programs=(Program(ENQUEUE.format("tasks.db", LONG_CRON), before="stored", now="1,000 characters"),),
     ),
     "unnamed schedules": Break(
         "Give names to schedules that one client stores with the same route and payload",
@@ -283,7 +288,7 @@ BREAKS = {
         programs=(Program(stricter_tests.DROPPED_ERROR, before="holds", now="BROKEN  refused at"),),
     ),
     "blind tests": Break(
-        "If a test is now inconclusive, remove the cause",
+        "A test that cannot see its effects is inconclusive",
         programs=(Program(stricter_tests.REAL_SERVICE, before="passed", now="inconclusive"),),
     ),
     "boolean checks": Break(
@@ -311,11 +316,11 @@ BREAKS = {
         programs=(Program(stricter_tests.SHARED_GLOBAL, before="passed", now="judged"),),
     ),
     "stores in machines": Break(
-        "now keeps its stores when all instances crash",
+        "`PalmMachine` keeps its stores",
         programs=(Program(stricter_tests.LOST_STORE, before="passed", now="judged"),),
     ),
     "stacked decorators": Break(
-        "Remove any that you do not want, or that conflict",
+        "Stacked decorators merge their options",
         programs=(Program(STACKED_DECORATORS, before="defined", now="has at_most_once and retries=3"),),
     ),
     "reserved names": Break(
@@ -330,7 +335,7 @@ BREAKS = {
         ),
     ),
     "query parameters": Break(
-        "Remove query parameters of your own from requests to the gateway",
+        "The gateway refuses unknown query parameters",
         programs=(Program(UNKNOWN_PARAMETER, before="status 202", now="status 400"),),
     ),
     "fakes with common data": Break(
@@ -386,11 +391,11 @@ BREAKS = {
         ),
     ),
     "names in another case": Break(
-        "If a field must keep its default, rename it",
+        "Columns match fields in any spelling",
         programs=reading("sale", {"a.jsonl": b'{"Discount": 2.5}'}, before="['0']", now="['2.5']"),
     ),
     "ambiguous numbers": Break(
-        'Pass `decimal="."` to read it as before',
+        "`1.250` needs a known decimal separator",
         programs=reading("sale", {"a.csv": b"id;discount\n1;1.250"}, before="['1.25']", now="is ambiguous"),
     ),
     "formulas": Break(
