@@ -154,18 +154,20 @@ class _ReplayTotals(NamedTuple):
 def _replay(args: argparse.Namespace) -> int:
     """Replay the selected dead letters. Returns exit code 0 if all were delivered, and 1 otherwise."""
     registry = {name: value for name in ("etcd", "user", "ca", "cert", "key") if (value := getattr(args, name))}
-    replays, refusals = plan_replays(_store(args), _selected_letters(args), resume=args.resume, **registry)
+    letters, store = _selected_letters(args), _store(args)
+    replays, refusals = plan_replays(store, letters, resume=args.resume, **registry)
     routes: dict[str, list[Replay]] = {}
     for replay in replays:
         routes.setdefault(json.dumps([route_as_json(replay.route), replay.stored.headers]), []).append(replay)
     hint = ", with your --header options" if args.headers else ""  # they are not repeated, because they may be tokens
     total = _ReplayTotals([], [], {id: f"{refusal}{hint}" for id, refusal in refusals.items()}, [])
     with open_client(args, wait=args.wait) as client:
-        for group in routes.values():
-            try:
+        try:
+            for group in routes.values():
                 _replay_route(client, group, args, total)
-            finally:
-                _store(args).remove(total.delivered + total.dead_again)
+                store.delete([stored.id for stored, _, _ in group if stored.id not in total.failed])
+        finally:
+            store.clean_up()
     if args.json:
         print(json.dumps(total._asdict()))
     else:

@@ -167,3 +167,17 @@ def test_purge_removes_the_named_letters(folder: str, capfd: pytest.CaptureFixtu
     assert "no dead letter 2" in offline("show", "2").stderr
     assert offline("purge", "--all").returncode == 0
     assert "no dead letters" in offline("ls").stderr
+
+
+def test_replay_deletes_each_letter_once_and_cleans_up_once(
+    sick: Cluster, folder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Letters with their own headers are replayed one by one, so work for all letters after each would be quadratic."""
+    store, deleted, clean_ups = DeadLetterStore(folder, "palm"), [], []
+    letters = [DeadLetter(number, b"x", "sick.measure", "died") for number in range(20)]
+    store.save("me", 1, letters, lambda number: encode_metadata({"request": str(number)}))
+    delete = DeadLetterStore.delete
+    monkeypatch.setattr(DeadLetterStore, "delete", lambda self, ids: deleted.append(ids) or delete(self, ids))
+    monkeypatch.setattr(DeadLetterStore, "clean_up", lambda self: clean_ups.append(self))
+    assert main(["dlq", "replay", "--all", "--dlq", folder, "--etcd", sick.endpoint]) == 0
+    assert deleted == [[id] for id in range(1, 21)] and len(clean_ups) == 1 and store.all() == []

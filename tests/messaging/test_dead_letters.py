@@ -153,3 +153,15 @@ def test_previous_release_shares_an_upgraded_file(tmp_path: Path, released: str)
     )
     subprocess.run([sys.executable, "-c", program, tmp_path], cwd=Path(released).parent, check=True)
     assert [(stored.letter.sequence, stored.headers) for stored in store.all()] == [(4, {}), (5, {})] * 2
+
+
+def test_removing_letters_one_by_one_rewrites_each_only_a_few_times(tmp_path: Path) -> None:
+    """The gateway removes them like this. A payload leaves the file at once, although the file shrinks later."""
+    letters = DeadLetterStore(str(tmp_path), "palm")
+    letters.save("client", 1, [letter(number, b"secret %d;" % number * 2_000) for number in range(64)])
+    sizes = set()
+    for stored in letters.all():
+        letters.remove([stored.id])
+        sizes.add(letters.path.stat().st_size)
+        assert stored.letter.payload[:20] not in letters.path.read_bytes()
+    assert sum(sizes) < 3 * max(sizes) and min(sizes) < 20_000

@@ -29,6 +29,7 @@ from palm.private_files import create_private_file
 from palm.wire.metadata import decode_metadata
 
 FILE = "dead-letters.sqlite3"
+MAX_ID = 2**63 - 1
 MAX_LETTERS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
 """The limit on the total size of saved payloads. When the limit is exceeded, the oldest dead letters are deleted,
@@ -238,14 +239,17 @@ class DeadLetterStore:
 
     def get(self, ids: Sequence[int]) -> list[StoredDeadLetter]:
         """Return the dead letters with these ids, oldest first. Raises BadRequest if an id does not exist."""
-        known_ids = {stored.id for stored in self.all_without_payloads()}
-        for letter_id in ids:
-            if letter_id not in known_ids:
+        letters: list[StoredDeadLetter] = []
+        for letter_id in sorted(set(ids)):
+            found = self._select(True, letter_id) if 0 < letter_id <= MAX_ID else []
+            if not found:
+                known_ids = [stored.id for stored in self.all_without_payloads()]
                 hint = f"the ids are {min(known_ids)} to {max(known_ids)}" if known_ids else "there are none"
                 raise BadRequest(
                     f"no dead letter {letter_id} in namespace {self.namespace!r} of {self.location}; {hint}"
                 )
-        return [letter for letter_id in sorted(set(ids)) for letter in self._select(True, letter_id)]
+            letters += found
+        return letters
 
     def stage_inputs(self, letters: Sequence[StoredDeadLetter]) -> dict[int, StageInput]:
         """Return the saved inputs of these letters' failed stages, by the id of the letter."""
@@ -255,22 +259,34 @@ class DeadLetterStore:
             return read_inputs(lambda *query: connection.execute(*query).fetchall(), "letter", self.namespace, letters)
 
     def remove(self, ids: Sequence[int]) -> int:
-        """Delete dead letters and return how many existed. The database file is then compacted, unless another process
-        is writing to the file.
-        """
+        """Delete dead letters with their inputs, and return how many existed."""
+        count = self.delete(ids)
+        self.clean_up()
+        return count
+
+    def delete(self, ids: Sequence[int]) -> int:
+        """Like `remove`, without visiting the other letters. Call `clean_up` after a series of deletions."""
         _WRITER.wait()
-        if self._is_empty:
+        if self._is_empty or not ids:
             return 0
+        with self._connection() as connection, connection:
+            rows = [(letter_id, self.namespace) for letter_id in ids]
+            return connection.executemany("DELETE FROM letter WHERE id = ? AND namespace = ?", rows).rowcount
+
+    def clean_up(self) -> None:
+        """Delete the inputs of deleted letters, and compact the file if at least half of it is free.
+
+        Compacting rewrites the remaining letters, so doing it after every removal would take quadratic time.
+        """
+        if self._is_empty:
+            return
         with self._connection() as connection:
             with connection:
-                rows = [(letter_id, self.namespace) for letter_id in ids]
-                count = connection.executemany("DELETE FROM letter WHERE id = ? AND namespace = ?", rows).rowcount
                 connection.execute(*orphan_deletion("letter", self.namespace))
-            if count:
+            if 2 * self._used_bytes(connection) <= self.path.stat().st_size:
                 # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
                 with suppress(sqlite3.OperationalError):
                     connection.execute("VACUUM")
-            return count
 
     def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
         """Load the namespace's dead letters, or only the one whose id is `letter_id`."""
@@ -282,8 +298,8 @@ class DeadLetterStore:
             _upgrade(connection, read_only=True)
             rows = connection.execute(
                 f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
-                "headers FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
-                (self.namespace, letter_id),
+                "headers FROM letter WHERE namespace = ? AND id BETWEEN ? AND ? ORDER BY id",
+                (self.namespace, *((0, MAX_ID) if letter_id is None else (letter_id, letter_id))),
             ).fetchall()
         return list(map(stored_letter, rows))
 
@@ -296,7 +312,9 @@ class DeadLetterStore:
 
     def _open(self) -> sqlite3.Connection:
         create_private_file(self.path, 0o600)
-        return sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
+        connection = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
+        connection.execute("PRAGMA secure_delete = ON")  # a deleted payload must not stay in the file's free pages
+        return connection
 
     @contextmanager
     def _connection(self) -> Iterator[sqlite3.Connection]:

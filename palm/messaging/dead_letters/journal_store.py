@@ -102,13 +102,17 @@ class JournalDeadLetterStore(DeadLetterStore):
             in_journal = read_inputs(tx.execute, "palm_dead_letters", self.namespace, letters)
         return super().stage_inputs(letters) | in_journal
 
-    def remove(self, ids: Sequence[int]) -> int:
-        count = super().remove([id - FILE_ID_OFFSET for id in ids if id > FILE_ID_OFFSET])
+    def delete(self, ids: Sequence[int]) -> int:
+        count = super().delete([id - FILE_ID_OFFSET for id in ids if id > FILE_ID_OFFSET])
         with timed_transaction(self._journal, None) as tx:
             sql = "DELETE FROM palm_dead_letters WHERE id = ? AND namespace = ? RETURNING id"
             count += sum(len(tx.execute(sql, [id, self.namespace])) for id in ids if id < FILE_ID_OFFSET)
-            tx.execute(*orphan_deletion("palm_dead_letters", self.namespace))
         return count
+
+    def clean_up(self) -> None:
+        super().clean_up()
+        with timed_transaction(self._journal, None) as tx:
+            tx.execute(*orphan_deletion("palm_dead_letters", self.namespace))
 
     def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
         in_file = super()._select(with_payloads, None if letter_id is None else letter_id - FILE_ID_OFFSET)
