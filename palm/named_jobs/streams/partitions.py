@@ -87,6 +87,10 @@ class PartitionedSender:
         self._sends_singly = sends_singly
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
+        self._suspects: dict[Operation, set[str]] = {"classify": set(), "apply": set()}
+        """The ids of the events whose request has failed as a whole, as after crashes. Each is resent alone to find the
+        cause, even if it is postponed to a later batch, where a shared request would crash again.
+        """
 
     def classify(self, events: Events, indexes: Indexes, patience_s: float) -> dict[bytes, bytes]:
         """Ask the server for the keys and times of the events at `indexes`. After `patience_s`, the remaining events
@@ -130,7 +134,8 @@ class PartitionedSender:
         operation = batch.operation
         events = batch.events
         max_events = 1 if self._sends_singly else MAX_REQUEST_EVENTS
-        partitions = [_Partition(self._stage, batch, indexes, max_events) for indexes in groups if indexes]
+        suspects = self._suspects[operation]
+        partitions = [_Partition(self._stage, batch, indexes, max_events, suspects) for indexes in groups if indexes]
         work_s = 0.0
         if not partitions:
             return []
@@ -160,7 +165,7 @@ class PartitionedSender:
 
 
 class _Partition:
-    def __init__(self, stage: Stage, batch: _Batch, indexes: Indexes, max_events: int) -> None:
+    def __init__(self, stage: Stage, batch: _Batch, indexes: Indexes, max_events: int, suspects: set[str]) -> None:
         self.sent: Indexes = ()
         """The events of the request in flight."""
         self.payload = b""
@@ -172,10 +177,7 @@ class _Partition:
         self._max_events = max_events
         self._next = 0
         self._failed_try: FailedTry | None = None
-        self._isolate_until = 0
-        """The index below which events are sent one at a time. When a request with several events fails as a whole,
-        as after crashes, its events are resent individually to find the one that caused the failure.
-        """
+        self._suspects = suspects
         self._state_keys: list[Any] = []
         """The states in the request that is in flight."""
 
@@ -201,11 +203,13 @@ class _Partition:
 
     def on_ending(self, ending: Ending) -> None:
         self._failed_try = None
+        if self._suspects:
+            self._suspects.discard(self._batch.events.id_at(self.sent[0]))
         if not isinstance(ending, PalmError):
             with suppress(ValueError):
                 return self._on_reply(decode_reply(ending if isinstance(ending, bytes) else b"".join(ending)))
         if len(self.sent) > 1:
-            self._isolate_until = self._next + len(self.sent)
+            self._suspects.update(self._batch.events.ids_at(self.sent))
             return
         unexpected = "the stage did not answer like a KeyedServer or a WindowedServer: has a middleware changed it?"
         self._batch.events.errors[self.sent[0]] = ending if isinstance(ending, PalmError) else MessageFailed(unexpected)
@@ -214,7 +218,7 @@ class _Partition:
     def _request(self) -> StreamRequest:
         batch = self._batch
         events = self._batch.events
-        max_events = 1 if self._next < self._isolate_until else self._max_events
+        max_events = self._max_request_events()
         while True:
             self.sent = sent = self._indexes[self._next : self._next + max_events]
             slot_counts, slots = self._assign_slots() if batch.operation == "apply" else ([], [])
@@ -240,6 +244,16 @@ class _Partition:
             id_prefix=batch.id_prefix or "",
             budget_ns=batch.request_budget_ns,
         )
+
+    def _max_request_events(self) -> int:
+        """Return how many events the next request may have. A suspect or an event that has raised is sent alone."""
+        if self.has_failed_try:
+            return 1
+        if self._suspects:
+            for offset in range(min(self._max_events, len(self._indexes) - self._next)):
+                if self._batch.events.id_at(self._indexes[self._next + offset]) in self._suspects:
+                    return max(1, offset)
+        return self._max_events
 
     def _assign_slots(self) -> tuple[list[int], list[int]]:
         """Set `_state_keys` for the events in `sent`, and return the request's `slot_counts` and `slots`."""
@@ -273,6 +287,4 @@ class _Partition:
             put(batch.events.times_us, self.sent, reply.times_us)
         self._next += reply.answered
         self.took_ns = reply.took_ns
-        if reply.next_raises:
-            self._isolate_until = self._next + 1
-            self._failed_try = reply.failed_try
+        self._failed_try = reply.failed_try

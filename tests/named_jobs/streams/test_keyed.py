@@ -480,3 +480,27 @@ def test_invalid_class_is_rejected_at_startup() -> None:
     ):
         with pytest.raises(BadRequest, match=expected_text), simulate(kind, name="wrong"):
             pass
+
+
+@pytest.mark.parametrize("crash_s", [0.1, 1, 3])
+@pytest.mark.parametrize("position", [3, MIN_BATCH + 3, 4 * MIN_BATCH])
+def test_event_that_slowly_crashes_its_process_runs_six_times(position: int, crash_s: float) -> None:
+    """It crashes three times in a shared request and three times alone, even if it is postponed in between."""
+    runs = Counter[int]()
+
+    class SlowCrash(KeyedServer):
+        def key(self, number: int) -> str:
+            return "ann"
+
+        @palm.function(process=True)
+        def add(self, total: int | None, number: int) -> tuple[int, None]:
+            runs[number] += 1
+            if number < 0:
+                time.sleep(crash_s)
+                os._exit(1)
+            return (total or 0) + number, None
+
+    with simulate(SlowCrash, name="sums") as sim:
+        run = sim.client().run("sums", [*range(position), -1, position], "sums.add", max_failures=None)
+        assert run.stream.state("ann", returns=int) == sum(range(position + 1))
+    assert runs.pop(-1) == 6 and max(runs.values()) == 4
