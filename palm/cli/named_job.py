@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from palm.cli.cluster import as_json, open_client, stages
 from palm.cli.column_types import TYPES, column_types
 from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line, origin_entry
+from palm.cli.logs import SafeFormatter
 from palm.cli.options import add_default_journal_option, whole_number
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
@@ -231,7 +232,7 @@ def _run(args: argparse.Namespace) -> int:
 def _showing(topic: str) -> Iterator[None]:
     """Print the progress of a direct job or of a final merge, and the counts of an incremental run."""
     logger, handler = logging.getLogger(f"palm.client.{topic}"), logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("palm job: %(message)s"))
+    handler.setFormatter(SafeFormatter("palm job: %(message)s"))
     previous_level = logger.level
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)

@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from typing import Callable, Literal
 
+from palm.core.text.printable import log_text
 from palm.errors import PalmError
 from palm.messaging.core import ClientCore
 from palm.named_jobs.progress import JobStopped
@@ -99,4 +100,4 @@ class JobThreads:
     def warn(self, text: str) -> None:
         """Log a warning that begins with the job's name."""
         if self._world.warn is not None:
-            logging.getLogger("palm.client").warning("job %r: %s", self._job_name, text)
+            logging.getLogger("palm.client").warning("job %r: %s", self._job_name, log_text(text))

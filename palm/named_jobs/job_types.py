@@ -15,6 +15,7 @@ import msgspec
 from palm.core.release import old_peer_refusal
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.core.text.names import SCHEMAS_REQUEST
+from palm.core.text.printable import log_text
 from palm.errors import BadRequest, MessageFailed, NoSuchFunction
 from palm.messaging.core import ClientCore
 from palm.messaging.options import CallSpec
@@ -275,7 +276,7 @@ class JobTypes:
         """Log a sentence about a sink, unless there has been one."""
         if sink not in self._warned_sinks:
             self._warned_sinks.add(sink)
-            logging.getLogger("palm.client").warning("%s %s", sink, text)
+            logging.getLogger("palm.client").warning("%s %s", sink, log_text(text))
 
     def warn_of_rows_as_text(self) -> None:
         """Log the remedy once if the first function takes text. Call this when the source has rows, which are JSON."""

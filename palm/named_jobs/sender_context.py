@@ -10,6 +10,7 @@ from typing import Callable, Iterator
 
 from palm.core.message import Instance
 from palm.core.route import Route
+from palm.core.text.printable import log_text
 from palm.errors import BadRequest
 from palm.named_jobs.connector import FileConnector, Source
 from palm.named_jobs.incremental import is_incremental
@@ -92,7 +93,7 @@ class SenderContext:
 
     def advise(self, text: str) -> None:
         """Log a warning about the job's design. Unlike warnings about faults, it appears in the simulator too."""
-        logging.getLogger("palm.client").warning("job %r: %s", self.name, text)
+        logging.getLogger("palm.client").warning("job %r: %s", self.name, log_text(text))
 
     def source_wait_s(self) -> float:
         """Return the total seconds that this run has spent waiting for its source to supply records."""

@@ -7,6 +7,7 @@ import logging
 from datetime import UTC, datetime
 from typing import Any
 
+from palm.core.text.printable import indented_lines
 from palm.errors import frame_in
 from palm.runtime.logs.extras import extras_of, text_of
 from palm.runtime.logs.logged_exception import exception_of
@@ -45,7 +46,8 @@ class JsonLines(logging.Formatter):
         if record.stack_info:
             event["stack"] = _as_json(record.stack_info)
         if (thrown := exception_of(record)) is not None:
-            event["message"] = event["message"].removesuffix(f"\n{thrown.traceback}")
+            for traceback_text in thrown.traceback, indented_lines(thrown.traceback):
+                event["message"] = event["message"].removesuffix(f"\n{traceback_text}")
             event["exception"] = {"type": thrown.kind, "text": thrown.text, "traceback": thrown.traceback}
             if (frame := frame_in(thrown.traceback)) is not None:
                 event["exception"] |= {"file": frame[0], "line": frame[1]}

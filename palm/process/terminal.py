@@ -14,7 +14,7 @@ import threading
 from queue import SimpleQueue
 from typing import Any, Final
 
-from palm.core.text.printable import printable_lines
+from palm.core.text.printable import log_text
 from palm.process.json_lines import JsonLines
 
 MAX_PENDING_TEXTS: Final = 10_000
@@ -120,7 +120,7 @@ def identify(server: str, instance: str = "") -> None:
 
 def _format_line(line: str, level: int) -> str:
     if not _is_json:
-        return f"{printable_lines(line)}\n"
+        return f"{log_text(line)}\n"
     message = line.removeprefix("palm: ")
     return f"{_JSON.format(logging.LogRecord('palm', level, '', 0, message, None, None))}\n"
 

@@ -44,7 +44,7 @@ def test_log_and_caller_get_the_start_and_the_end(function: str, piece: str, cap
         sim.client().call(f"blog.{function}", piece * 500_000)
     assert caught.value.text.startswith(f"no such article: {piece}") and f"{piece}." in caught.value.text
     assert "test_long_errors.py, line" in caught.value.place
-    assert f"no such article: {piece.strip()}" in caplog.text and len(caplog.text) < 6 * TRACEBACK_BYTES
+    assert f"no such article: {piece.strip()}" in caplog.text and len(caplog.text) < 7 * TRACEBACK_BYTES
 
 
 def test_message_is_not_split_into_its_lines() -> None:

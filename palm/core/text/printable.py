@@ -9,6 +9,9 @@ _UNSAFE = re.compile("[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2
 bidirectional overrides, and lone surrogates.
 """
 
+_LINE_START = re.compile(r"\n(?=[^\n])")
+_UNINDENTED = re.compile(r"\n[^\n\t ]")
+
 
 def printable(text: object, keep: str = "") -> str:
     """Replace control characters, except those in `keep`, with backslash escapes."""
@@ -25,6 +28,20 @@ def one_line(text: object) -> str:
 def printable_lines(text: object) -> str:
     """Escape control characters, but keep newlines and tabs."""
     return printable(str(text).replace("\r\n", "\n"), keep="\n\t")
+
+
+def log_text(text: object) -> str:
+    """Escape control characters, and indent the lines after the first, so that none of them can pass for a log record.
+
+    Text whose lines are already indented keeps its indentation.
+    """
+    lines = printable_lines(text)
+    return _LINE_START.sub("\n  ", lines) if _UNINDENTED.search(lines) else lines
+
+
+def indented_lines(text: object) -> str:
+    """Like `log_text`, for a traceback or other text that starts below the first line of a log record."""
+    return log_text(f"\n{text}")[1:]
 
 
 def encodable(text: str) -> str:

@@ -11,6 +11,7 @@ from palm.core.route import Route
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.messaging.message_errors import error_of
+from palm.runtime.logs.logged_exception import log_exception
 from palm.wire.failure import has_status
 
 LOG_INTERVAL_NS = 10_000_000_000
@@ -80,4 +81,4 @@ def log_job_error(log: Logger, route: Route, error: BaseException) -> None:
     if isinstance(error, PalmError):
         log.error("the job to %s did not complete: %s", route_text, one_line(error))
     else:
-        log.error("the job to %s stopped because its payload iterator raised an exception", route_text, exc_info=error)
+        log_exception(log, error, "the job to %s stopped because its payload iterator raised an exception", route_text)

@@ -11,6 +11,7 @@ from functools import cache, partial
 from typing import AsyncIterable
 from weakref import WeakSet
 
+from palm.core.text.printable import log_text
 from palm.errors import PalmError
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.async_results import loop_stopped_error
@@ -90,7 +91,7 @@ def _close_all_at_exit() -> None:
             is_interrupted = True
             stopped = [job for job in core.jobs if not job.has_reader]
         except PalmError as error:
-            log.error("a client did not shut down cleanly: %s", error)
+            log.error("a client did not shut down cleanly: %s", log_text(error))
         finally:
             warning_timer.cancel()
         if core.close():

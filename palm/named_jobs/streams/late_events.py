@@ -6,6 +6,7 @@ import logging
 import shlex
 from typing import Iterable
 
+from palm.core.text.printable import log_text
 from palm.errors import LateEvent
 from palm.named_jobs.streams.set_aside import SetAside
 
@@ -26,7 +27,7 @@ class LateEventLog:
                 "job %r: %s. The journal keeps late events: `palm jobs retry %s --late` replays them, and "
                 "`palm jobs show %s` counts them. No more are logged for this stage",
                 self._job_name,
-                event.error,
+                log_text(event.error),
                 name,
                 name,
             )

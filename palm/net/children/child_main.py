@@ -38,7 +38,7 @@ from palm.net.threads.own_threads import mark_own_thread
 from palm.ports.child import Notice
 from palm.runtime.children.server import ChildServer, is_question
 from palm.runtime.logs.extras import text_of
-from palm.runtime.logs.logged_exception import exception_of
+from palm.runtime.logs.logged_exception import exception_of, log_exception
 from palm.runtime.logs.repair import with_repair
 from palm.runtime.logs.ring import log_to_parent, restore_logging
 from palm.runtime.user_code.envelope import CURRENT
@@ -198,8 +198,8 @@ class ChildMain:
             return 1
         try:
             _run_hook(lifecycle.on_stop)
-        except (Exception, SystemExit):  # an exception must not prevent the exit
-            logging.getLogger("palm.server").exception("on_stop raised")
+        except (Exception, SystemExit) as error:  # an exception must not prevent the exit
+            log_exception(logging.getLogger("palm.server"), error, "on_stop raised")
         return 0
 
     def _commands_for_main_thread(

@@ -6,6 +6,8 @@ import logging
 from traceback import TracebackException
 from typing import NamedTuple
 
+from palm.core.text.printable import indented_lines
+
 
 class LoggedException(NamedTuple):
     """The exception of a log record. The record's message ends with the traceback."""
@@ -13,6 +15,26 @@ class LoggedException(NamedTuple):
     kind: str
     text: str
     traceback: str
+
+
+def log_exception(
+    log: logging.Logger,
+    error: BaseException,
+    text: str,
+    *arguments: object,
+    traceback_text: str = "",
+    extra: dict[str, object] | None = None,
+) -> None:
+    """Log an error with an exception from user code. Its traceback is escaped and indented, whatever the formatter.
+
+    `traceback_text` replaces the traceback that Python would print.
+    """
+    if log.isEnabledFor(logging.ERROR):
+        exc_info = type(error), error, error.__traceback__
+        file, line, caller, _ = log.findCaller(stacklevel=2)
+        record = log.makeRecord(log.name, logging.ERROR, file, line, text, arguments, exc_info, caller, extra)
+        record.exc_text = indented_lines(traceback_text or logging.Formatter().formatException(exc_info))
+        log.handle(record)
 
 
 def exception_of(record: logging.LogRecord) -> LoggedException | None:

@@ -10,9 +10,9 @@ import logging
 from collections.abc import Callable
 
 from palm.core.message import Failure, PayloadForm
-from palm.core.text.printable import one_line, printable_lines
+from palm.core.text.printable import indented_lines, one_line, printable_lines
 from palm.errors import format_exception_line
-from palm.runtime.logs.logged_exception import LoggedException
+from palm.runtime.logs.logged_exception import LoggedException, log_exception
 from palm.runtime.logs.ring import restore_logging
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.wire.fold import FINISH
@@ -65,18 +65,12 @@ class ErrorLog:
         restore_logging()
         text, arguments = (
             "%s.%s raised %s%s%s",
-            (failure.server, failure.function, failure.kind, message_text, repeats_text),
+            (failure.server, failure.function, one_line(failure.kind), message_text, repeats_text),
         )
         if error is None:
-            LOG.error(text + "\n%s", *arguments, traceback_text, extra=extra)
-        elif LOG.isEnabledFor(logging.ERROR):
-            exc_info = type(error), error, error.__traceback__
-            file, line, caller, _ = LOG.findCaller()
-            record = LOG.makeRecord(LOG.name, logging.ERROR, file, line, text, arguments, exc_info, caller, extra)
-            record.exc_text = (
-                traceback_text  # formatters print this, which has no control characters and none of PALM's frames
-            )
-            LOG.handle(record)
+            LOG.error(text + "\n%s", *arguments, indented_lines(traceback_text), extra=extra)
+        else:
+            log_exception(LOG, error, text, *arguments, traceback_text=traceback_text, extra=extra)
 
     def log_stopped(self, failure: Failure) -> None:
         """Log that a function's result was replaced because it had seen a request to stop."""
