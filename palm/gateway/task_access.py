@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from palm.core.instance import Instance
 from palm.core.route import Stage
+from palm.core.text.names import rpc_hint
 from palm.errors import Forbidden, NoSuchFunction, NoSuchServer, PalmError, RegistryTimeout, RegistryUnavailable
 from palm.gateway.remote import RemoteClient
 from palm.runtime.client.engine import ClientEngine
@@ -102,7 +103,9 @@ class TaskAccess:
             raise NoSuchServer(f"cannot check who may call {stage}: no instance of {stage.server!r} is running")
         instances = [instance for instance in self._instances[stage.server] if instance.has_function(stage.function)]
         if not instances:
-            raise NoSuchFunction(f"server {stage.server!r} has no function {stage.function!r}")
+            undecorated = {digest for instance in self._instances[stage.server] for digest in instance.undecorated}
+            hint = rpc_hint(stage.function, undecorated)
+            raise NoSuchFunction(f"server {stage.server!r} has no function {stage.function!r}{hint}")
         published = [instance.callers for instance in instances if instance.callers is not None]
         if not published:
             raise Forbidden(

@@ -29,6 +29,7 @@ from palm.runtime.user_code.declarations.functions import (
     default_function_names,
     functions_of,
     hooks_of,
+    undecorated_methods,
 )
 from palm.runtime.user_code.declarations.options import options_of, set_options
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
@@ -374,6 +375,7 @@ class Cluster:
                 cluster=self.namespace,
                 lease_ttl_s=self.ttl_s,
                 renew=self._renew,
+                undecorated=undecorated_methods(server, spec.functions),
                 traits=traits_of(server),
                 allow_files=spec.allow_files,
                 takes_shipped=spec.takes_shipped,

@@ -21,7 +21,12 @@ from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
-from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
+from palm.runtime.user_code.declarations.functions import (
+    default_function_names,
+    functions_of,
+    hooks_of,
+    undecorated_methods,
+)
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
@@ -102,6 +107,7 @@ class ServerProcess:
             InstanceSettings(
                 lease_ttl_s=lease.ttl_ns // 1_000_000_000,
                 renew=lease.renew_ns,
+                undecorated=undecorated_methods(server, block.served),
                 traits=traits_of(server),
                 pid=os.getpid(),
                 **options,

@@ -17,7 +17,7 @@ from palm.core.message import Peer
 from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
 from palm.core.store_data.protocol import FUNCTION as STORE
-from palm.core.text.names import BUILT_IN, SPLITS
+from palm.core.text.names import BUILT_IN, SPLITS, rpc_hint
 from palm.errors import BadRequest, NoSuchFunction, NoSuchServer, PalmError, did_you_mean
 
 
@@ -141,11 +141,14 @@ def denial_reason(route: Route, links: Links) -> PalmError | None:
     None if the route is valid.
     """
     for stage in route:
-        listed = sorted({name for link in links.for_server(stage.server).values() for name in link.instance.functions})
+        server_links = links.for_server(stage.server).values()
+        listed = sorted({name for link in server_links for name in link.instance.functions})
         if stage.function not in listed and stage.function not in BUILT_IN and stage.function != STORE:
+            undecorated = {digest for link in server_links for digest in link.instance.undecorated}
+            hint = rpc_hint(stage.function, undecorated) or did_you_mean(stage.function, listed)
             return NoSuchFunction(
-                f"server {stage.server!r} has no function {stage.function!r}"
-                f"{did_you_mean(stage.function, listed)}; it lists {', '.join(listed) or 'none'}"
+                f"server {stage.server!r} has no function {stage.function!r}{hint}; "
+                f"it lists {', '.join(listed) or 'none'}"
             )
     return _branch_error(route, links) if isinstance(route, Branching) else None
 

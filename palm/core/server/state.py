@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from palm.core.delivery.dedup import DedupTable
@@ -41,6 +42,8 @@ class ServerState:
     """The functions that clients may call, not including the built-in ones."""
     live: frozenset[str] = frozenset()
     """Those of them that have `live=True`."""
+    undecorated: Collection[int] = ()
+    """See `Instance.undecorated`."""
     max_in_flight: int
     join: Join
     pack: Pack | None

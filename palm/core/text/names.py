@@ -5,6 +5,8 @@ underscores and hyphens.
 from __future__ import annotations
 
 import re
+import zlib
+from collections.abc import Container
 
 from palm.errors import BadName
 
@@ -28,6 +30,16 @@ _NAME = re.compile(r"[A-Za-z0-9_-]{1,128}")
 
 def is_name(text: object) -> bool:
     return isinstance(text, str) and _NAME.fullmatch(text) is not None
+
+
+def name_digest(name: str) -> int:
+    """Return a number with which a caller can recognize a name that it already knows."""
+    return zlib.crc32(name.encode())
+
+
+def rpc_hint(function: str, undecorated: Container[int]) -> str:
+    """Return the part of a `NoSuchFunction` error that names `@palm.rpc`, or "" if the decorator would not help."""
+    return ": add @palm.rpc to that method to serve it" if name_digest(function) in undecorated else ""
 
 
 def check_name(kind: str, text: object) -> str:

@@ -43,7 +43,7 @@ class InstanceRecord:
 
         Raises StartFailed if the record is so large that clients would ignore it.
         """
-        required = replace(self._instance, capacities=(), callers=None)
+        required = replace(self._instance, capacities=(), undecorated=(), callers=None)
         size, count = len(encode_instance(required, self._declared)), len(self._instance.functions)
         if size + _GROWTH_BYTES > MAX_RECORD_BYTES:
             raise StartFailed(
