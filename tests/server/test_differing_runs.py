@@ -14,6 +14,7 @@ from math import inf
 import pytest
 
 import palm
+from palm.runtime.user_code.results.early_results import EarlyResults
 from palm.testing import Simulation
 from tests.support.examples import ALL, first_seed, thinned
 from tests.support.rare_states import reach
@@ -173,11 +174,8 @@ def is_sure_to_finish(case: Case) -> bool:
 def check(case: Case) -> Story:
     story = play(case)
     assert any(run[: len(story.received)] == story.received for run in story.runs), "results of two runs are mixed"
-    if story.ended_at == inf:
-        # Limit in docs/clients.md: "Once a result exceeds 1 MiB or the connection breaks, the remaining results are
-        # held back until the function ends."
-        assert case.first_words is None and case.fault in ("pause", "cut") and story.differed_at is None, "it hangs"
-    elif story.error is None:
+    assert story.ended_at < inf, "it hangs"
+    if story.error is None:
         assert len(story.received) == ENOUGH or story.received in story.runs, "the stream has ended early"
     if is_sure_to_finish(case):
         assert story.error is None and story.received == story.runs[0] and len(story.received) == case.first_words
@@ -233,7 +231,6 @@ def test_pause_of_4_s_is_survived_even_if_it_costs_the_default_lease(starts_at: 
         (Case(fault_s=4, then="raise", route="pipeline"), 1, 3.5),
         (Case(fault_s=4, then="suspend first"), LEASE_S / 2, LEASE_S + 5),
         (Case(fault_s=4, then="cut first"), 29, 32),
-        (Case(first_words=None), 120, 125),
         (Case(other_words=2), 0, 2 * GAP_S),
     ],
 )
@@ -242,3 +239,17 @@ def test_stream_fails_once_the_followed_run_cannot_complete_it(case: Case, min_s
 
     assert "its results differ" in str(story.error) and not story.error.definite
     assert min_s <= story.ended_at - story.differed_at <= max_s
+
+
+def test_endless_run_is_followed_after_its_pause() -> None:
+    story = check(Case(first_words=None))
+
+    assert story.differed_at is not None and story.received == story.runs[0][:ENOUGH]
+
+
+def test_endless_run_is_given_up_if_its_server_repeats_no_previews(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server of 0.16.0 does not."""
+    monkeypatch.setattr(EarlyResults, "repeat", lambda self, received: None)
+    story = check(Case(first_words=None))
+
+    assert "its results differ" in str(story.error) and 120 <= story.ended_at - story.differed_at <= 125

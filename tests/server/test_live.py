@@ -477,7 +477,7 @@ def test_named_job_is_refused(log: Log, tmp_path: Path, direct: bool) -> None:
 
 
 @pytest.mark.parametrize("live", [False, True])
-def test_only_a_program_with_the_option_sends_the_new_messages(live: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_program_with_the_option_gets_live_frames(live: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     class Feed(RegisteredServer):
         @palm.rpc(live=live)
         async def count(self, to: int) -> AsyncIterator[int]:
@@ -510,7 +510,8 @@ def test_only_a_program_with_the_option_sends_the_new_messages(live: bool, monke
             with suppress(FateUnknown):
                 list(stream)
 
-    assert (LiveResults in received, LiveReport in received) == (live, live)
+    assert (LiveResults in received) == live
+    assert LiveReport in received  # without the option, it reports a gap in the previews
 
 
 def test_deploy_that_adds_the_option_serves_streams_from_both_versions(log: Log) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator, Iterator
-from itertools import count
+from itertools import count, islice
 
 import pytest
 
@@ -250,3 +250,38 @@ def test_failure_that_arrives_with_different_results_is_raised_instead() -> None
         assert next(results) == b"try 1"
         with pytest.raises(HandlerFailed, match="as asked"):
             next(results)
+
+
+class Ticks(RegisteredServer):
+    def plain(self, count: int) -> Iterator[int]:
+        for number in range(count):
+            time.sleep(0.1)
+            yield number
+        time.sleep(60)
+
+    @palm.function(process=True, retries=1)
+    def in_child(self, count: int) -> Iterator[int]:
+        yield from self.plain(count)
+
+    def relay(self, count: int) -> int:
+        return count
+
+
+class ParallelTicks(Ticks, palm.ButterflyServer):
+    pass
+
+
+@pytest.mark.parametrize("count", [10, 80], ids=["idle afterwards", "still yielding"])
+@pytest.mark.parametrize(("fault", "seconds"), [("freeze", 2), ("freeze", 6), ("cut", 2), ("cut", 0.3)])
+@pytest.mark.parametrize("route", ["ticks.plain", "ticks.in_child", "parallel.plain", "ticks.relay parallel.plain"])
+def test_results_keep_arriving_after_the_reader_was_away(route: str, fault: str, seconds: float, count: int) -> None:
+    with simulate(Ticks, name="ticks") as sim:
+        sim.serve(ParallelTicks, name="parallel", instances=2)
+        sim.add_host("laptop")
+        client = sim.client(name="reader", host="laptop")
+        results = client.stream(route.split(), count, returns=int)
+        assert next(results) == 0
+        started_at = sim.now
+        sim.freeze("reader", seconds) if fault == "freeze" else sim.cut("laptop <-> *", seconds)
+        assert list(islice(results, count - 1)) == list(range(1, count))
+        assert sim.now - started_at < 15

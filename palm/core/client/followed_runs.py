@@ -39,8 +39,8 @@ The waits are counted in heartbeats, so that a pause of the client does not coun
 """
 
 MAX_GAP_HEARTBEATS = 120_000_000_000 // HEARTBEAT_INTERVAL_NS
-"""How long the reader waits for the reply of a run that has lost previews, as most pauses make it do. That is enough
-for an answer of thousands of tokens. Without a limit, the reader of a feed that never ends would wait forever.
+"""How long the reader waits for the reply of a run whose lost previews are not repeated, as with a server of 0.16.0.
+That is enough for an answer of thousands of tokens. Without a limit, the reader of an endless feed would wait forever.
 """
 
 

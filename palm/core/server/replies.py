@@ -52,7 +52,7 @@ class Replies:
 
     def send_early(self, event: Yielded) -> list[Effect]:
         """Send the results that a running function has yielded so far. Streamed results are dropped rather than
-        buffered if the client is not reading, because the function's final reply includes them again.
+        buffered if the client is not reading, because `RepeatPreviews` and the final reply send them again.
         """
         return [SendControl(event.client, event.results)] if self.is_reading(event.client) else []
 
@@ -84,16 +84,12 @@ class Replies:
         self._buffer(event.peer, event.batch, now)
 
     def resume(self, client: Peer, now: int) -> list[Effect]:
-        """Send the held notices and the buffered results to a client that has connected."""
+        """Send the held notices and the buffered results to a client that has connected, or reads again."""
         effects: list[Effect] = []
         for held in [held for held in self._notices if held.client == client]:
             self._notices.remove(held)
             effects.append(SendControl(client, held.notice))
         return effects + [effect for batch in self.pop_buffered(client) for effect in self.send(batch, now)]
-
-    def on_ping(self, client: Peer, now: int) -> list[Effect]:
-        """Retry sending to a client that had stopped reading."""
-        return self.resume(client, now) if client in self._not_reading else []
 
     def tick(self, now: int) -> None:
         for client in [client for client in self._not_reading if self._callers.has_missed_heartbeat(client, now)]:
