@@ -240,10 +240,19 @@ def test_other_keys_and_tasks_without_one_pass_a_key_that_waits(sim: Simulation)
     assert len(SPANS) == 7
 
 
-def test_high_rate_is_reached(sim: Simulation) -> None:
-    sim.client().enqueue_many("api.paced", [0] * 300, key="k", limit=32, key_rate="200/s")
+@pytest.mark.parametrize("round_trip_ms", [0, 5])
+def test_high_rate_is_reached(sim: Simulation, round_trip_ms: int) -> None:
+    sim.journal.round_trip_ns = round_trip_ms * 1_000_000
+    sim.client().enqueue_many("api.paced", [0] * 150, key="k", limit=32, key_rate="100/s")
     sim.run(3)
-    assert len(SPANS) == 300 and 1.45 < starts()[-1] - starts()[0] < 1.8
+    assert len(SPANS) == 150 and 1.39 < starts()[-1] - starts()[0] < 1.8
+
+
+def test_tasks_that_wait_for_their_rate_keep_their_order_although_claims_are_slow(sim: Simulation) -> None:
+    sim.journal.round_trip_ns = 5_000_000
+    sim.client().enqueue_many("api.paced", [0] * 30, ids=ids("k", 30), key="k", limit=32, key_rate="10/s")
+    sim.run(6)
+    assert [span.id for span in SPANS] == ids("k", 30)
 
 
 @pytest.mark.parametrize("route", ["api.free", ["api.free", "front.echo"]])

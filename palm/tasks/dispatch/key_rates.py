@@ -2,7 +2,7 @@
 
 The table `palm_key_rates` has each key's last start. A claim compares the lane's first tasks with it, and delays those
 that are early, so that other keys' tasks pass them. A delayed task has no reservation, and is compared again when it is
-due. Cancelling it therefore leaves no gap, and a changed rate applies at once.
+due. Cancelling it therefore leaves no gap.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from palm.core.route import Stage
 from palm.tasks.dispatch.claims import SIZE, Claims, within_window
 from palm.tasks.dispatch.outcomes import Claim
 from palm.tasks.notices import DUE
-from palm.tasks.queries import Queries, query
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane, is_users_key
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, listed_ids
@@ -27,8 +27,8 @@ LOOKAHEAD_TASKS = 100
 together, each to a time of its own, and do not all wake up for every start.
 """
 
-CATCH_UP_S = 0.05
-"""How late a start may be without that delaying the next. A claim takes too long to reach a high rate otherwise."""
+CATCH_UP_S = 0.1
+"""How much lost time a key makes up for. Otherwise each claim would start only one of its tasks, whatever the rate."""
 
 MAX_STRICT_RATE = 10.0
 """Up to this many starts a second, no start catches up."""
@@ -46,12 +46,13 @@ _STORE_START = (
 
 
 class _Task(NamedTuple):
-    """A ready task. `rate` is 0 if it has none."""
+    """A ready task. `rate` is 0 if it has none. `has_waited` means that its rate has delayed it."""
 
     number: int
     size: int
     key: str
     rate: float
+    has_waited: bool
 
 
 class PacedClaims(NamedTuple):
@@ -75,15 +76,20 @@ class KeyRates:
         self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str, *values: object
     ) -> Queries[PacedClaims]:
         """Claim up to `count` tasks that match `where` and are not early. The caller has locked the function."""
-        columns, limit = f"number, {SIZE}, key, key_rate", count + LOOKAHEAD_TASKS
+        columns, limit = f"number, {SIZE}, key, key_rate, paced_until = due_at", count + LOOKAHEAD_TASKS
         rows = yield from self._claims.select_next(tx, columns, lane, first, limit, where, *values)
         tasks = [
-            _Task(number, size, key, rate or self._default_rate) if is_users_key(key) else _Task(number, size, "", 0)
-            for number, size, key, rate in rows
+            _Task(number, size, key or "", (rate or self._default_rate) if is_users_key(key) else 0, bool(has_waited))
+            for number, size, key, rate, has_waited in rows
         ]
-        last_starts = yield from self._last_starts(tx, {task.key for task in tasks if task.rate})
+        last_starts, first_delayed = {}, {}
+        if keys := sorted({task.key for task in tasks if task.rate}):
+            listed = json.dumps(keys, ensure_ascii=False)
+            last_starts, first_delayed = yield from together(
+                self._last_starts(tx, listed), _first_delayed(tx, lane, listed)
+            )
         now = time.time()  # the transaction may have waited since `tx.now`
-        starts, delays = _pace(tasks, count, last_starts, now)
+        starts, delays = _pace(tasks, count, last_starts, first_delayed, now)
         starting = [_Task._make(task) for task in within_window(list(starts))]
         self._store(tx, {task: starts[task] for task in starting if task.rate}, delays)
         claims: list[Claim] = []
@@ -92,14 +98,13 @@ class KeyRates:
         has_more = len(tasks) == limit or len(starting) + len(delays) < len(tasks)
         return PacedClaims(claims, min((task.number for task in tasks), default=first), has_more)
 
-    def _last_starts(self, tx: TaskTransaction, keys: set[str]) -> Queries[dict[str, float]]:
-        if not keys:
-            return {}
+    def _last_starts(self, tx: TaskTransaction, keys: str) -> Queries[dict[str, float]]:
+        """Return the last start of each key that has one. `keys` is a JSON list."""
         # The range and the order keep a plan that was made for an empty table from choosing the index by expiry.
         of_key = f"SELECT started_at {_OF_TARGET} AND key BETWEEN listed.value AND listed.value ORDER BY key LIMIT 1"
         rows = yield from query(
             f"SELECT listed.value, ({of_key}) FROM {listed_ids(tx.dialect, '?')}",
-            [tx.namespace, str(self._target), json.dumps(sorted(keys), ensure_ascii=False)],
+            [tx.namespace, str(self._target), keys],
         )
         # A start that lies far ahead was stored on a clock that has since been corrected.
         return {key: at for key, at in rows if at is not None and at <= time.time() + DISPATCHER_TIMEOUT_S}
@@ -115,12 +120,30 @@ class KeyRates:
         for number, due_at in delays.items():
             sql = "UPDATE palm_tasks SET state = 'scheduled', due_at = ?, paced_until = ? WHERE number = ?"
             tx.raw.defer(sql, [due_at, due_at, number])
-        if delays:
-            tx.notify(self._target.server, f"{DUE} {min(delays.values())!r}")
+        if delays:  # one timer is enough, and the others find these tasks if this dispatcher dies
+            tx.remind(self._target.server, f"{DUE} {min(delays.values())!r}")
+
+
+def _first_delayed(tx: TaskTransaction, lane: Lane, keys: str) -> Queries[dict[str, tuple[int, float]]]:
+    """Return the row number and due time of each key's oldest waiting task in the lane that its rate has delayed."""
+    # The ranges and concatenations leave the database only the index by key.
+    oldest = (
+        "SELECT number FROM palm_tasks WHERE namespace = ? AND key = listed.value AND finished_at IS NULL "
+        "AND is_blocked BETWEEN 0 AND 0 AND state || '' IN ('scheduled', 'ready') AND paced_until = due_at "
+        "AND queue || '' = ? AND resume_stage = ? ORDER BY is_blocked, number LIMIT 1"
+    )
+    numbers = f"SELECT ({oldest}) FROM {listed_ids(tx.dialect, '?')}"
+    sql = f"SELECT key, number, due_at FROM palm_tasks WHERE number {tx.is_among(numbers)}"
+    rows = yield from query(sql, [tx.namespace, lane.key, lane.stage, keys])
+    return {key: (number, due_at) for key, number, due_at in rows}
 
 
 def _pace(
-    tasks: Sequence[_Task], count: int, last_starts: dict[str, float], now: float
+    tasks: Sequence[_Task],
+    count: int,
+    last_starts: dict[str, float],
+    first_delayed: dict[str, tuple[int, float]],
+    now: float,
 ) -> tuple[dict[_Task, float], dict[int, float]]:
     """Choose up to `count` tasks to start, each with the time from which its key's next interval counts. Also returns
     the time at which each early task is due, by row number.
@@ -128,13 +151,19 @@ def _pace(
     by_key = defaultdict[str, deque[_Task]](deque)
     for task in sorted(tasks):
         by_key[task.key].append(task)
+    numbers = {task.number for task in tasks}
     starts, delays = dict[_Task, float](), dict[int, float]()
     for turn in tasks:
         task = by_key[turn.key].popleft()  # the order of `tasks` says whose turn it is, and a key keeps its own order
-        due_at = last_starts.get(task.key, -inf) + 1 / task.rate if task.rate else -inf
+        last_start = last_starts.get(task.key, -inf)
+        older, older_due_at = first_delayed.get(task.key, (inf, inf))
+        if older < task.number and older not in numbers:  # it keeps its turn even if its timer or notice is late
+            last_start = max(last_start, older_due_at, now)
+        due_at = last_start + 1 / task.rate if task.rate else -inf
         if due_at > now:
             delays[task.number] = last_starts[task.key] = due_at
         elif len(starts) < count:
-            catches_up = task.rate > MAX_STRICT_RATE and now - due_at <= CATCH_UP_S
-            starts[task] = last_starts[task.key] = due_at if catches_up else now
+            # A key that was idle has lost no time, and must not begin with a burst.
+            catches_up = task.rate > MAX_STRICT_RATE and (task.has_waited or due_at >= now - CATCH_UP_S)
+            starts[task] = last_starts[task.key] = max(due_at, now - CATCH_UP_S) if catches_up else now
     return starts, delays
