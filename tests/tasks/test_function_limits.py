@@ -64,6 +64,10 @@ class Api(palm.RegisteredServer):
     def paced(self, seconds: float) -> float:
         return work(self.message.id, seconds)
 
+    @palm.function(key_rate="100/s")
+    async def quick(self, seconds: float) -> float:
+        return work(self.message.id, seconds)
+
     @palm.function(key_rate="2/s", retries=3, backoff=0.01)
     def failing(self, seconds: float) -> None:
         work(self.message.id, seconds)
@@ -243,7 +247,7 @@ def test_other_keys_and_tasks_without_one_pass_a_key_that_waits(sim: Simulation)
 @pytest.mark.parametrize("round_trip_ms", [0, 5])
 def test_high_rate_is_reached(sim: Simulation, round_trip_ms: int) -> None:
     sim.journal.round_trip_ns = round_trip_ms * 1_000_000
-    sim.client().enqueue_many("api.paced", [0] * 150, key="k", limit=32, key_rate="100/s")
+    sim.client().enqueue_many("api.quick", [0] * 150, key="k", limit=32)
     sim.run(3)
     assert len(SPANS) == 150 and 1.39 < starts()[-1] - starts()[0] < 1.8
 
