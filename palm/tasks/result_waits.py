@@ -34,8 +34,10 @@ from palm.tasks.table import TaskTable, server_of
 POLL_INTERVAL_S = 1.0
 """How often the journal is polled, in case a notification was lost."""
 
-MAX_SLEEP_S = 30.0
-"""How long the other waiters rely on the newest one, whose event loop may have stopped."""
+SLEEPS_S = range(30, 90)
+"""How long the other waiters rely on the newest one, whose event loop may have stopped. The times differ, because
+thousands of threads that wake together starve the others of the GIL.
+"""
 
 MIN_SLEEP_S = 0.001
 """Keeps a rounding error from making a waiter spin just before its deadline."""
@@ -50,7 +52,8 @@ MAX_EXPLANATIONS = 2
 """How many unfinished tasks are explained at once. Each takes several queries, and one of the client's connections."""
 
 EXPLANATION_WAIT_S = 1.0
-"""How long an explanation waits for its turn. Thousands of waits can time out together."""
+MAX_QUEUED_EXPLANATIONS = 100
+"""How long, and behind how many others, an explanation waits for its turn. Thousands of waits can time out together."""
 
 Call = Callable[[Callable[[], Any], Wake, float], Steps[Any]]
 """Calls a blocking function with a timeout for the journal, on another thread if necessary."""
@@ -91,7 +94,8 @@ class ResultWaits:
         self._has_listened = False
         self._unsubscribe: Callable[[], object] | None = None
         self._explanations = Slots(MAX_EXPLANATIONS)
-        self._dispatchers_checked_at: dict[str, float] = {}
+        self._warners: dict[str, _Waiter] = {}
+        """For each server, the one waiter that warns if it has no dispatcher."""
 
     def wait(self, id: str, timeout_s: float, wake: Wake) -> Steps[StoredTask]:
         """Return a task once it has finished, or as it is after `timeout_s`. An unavailable journal is retried."""
@@ -107,7 +111,10 @@ class ResultWaits:
                     self._subscribe()
                 if isinstance(stored, StoredTask) and not is_counted:
                     stack.enter_context(awaiting_task(stored.info.route))
-                    is_counted, warn_at = True, started_at + WAIT_WARNING_S
+                    is_counted, server = True, server_of(stored.info)
+                    if timeout_s > WAIT_WARNING_S and self._warners.setdefault(server, waiter) is waiter:
+                        stack.callback(self._warners.pop, server)
+                        warn_at = started_at + WAIT_WARNING_S
                 if isinstance(stored, StoredTask) and warn_at <= now < waiter.deadline:
                     warn_at = inf
                     yield from self._warn_if_stranded(stored.info, wake)
@@ -168,16 +175,21 @@ class ResultWaits:
     def _sleep(self, waiter: _Waiter, started_at: float, until: float) -> Steps[None]:
         now, is_newest = self._world.now_s(), waiter is self._newest()
         if now < waiter.deadline:
-            until = min(until, waiter.deadline, self._poll_at if is_newest else now + MAX_SLEEP_S)
+            next_at = self._poll_at if is_newest else now + SLEEPS_S[waiter.serial % len(SLEEPS_S)]
+            until = min(until, waiter.deadline, next_at)
         else:  # the last read is up to another waiter, which may have a longer timeout
             silent_since = max(started_at, self._silent_since)
             if now >= (until := silent_since + MIN_TIMEOUT_S):
-                if isinstance(waiter.outcome, JournalError):
-                    raise waiter.outcome
-                silence = f"it has not answered for {now - silent_since:.3g} s"
-                raise JournalError(f"the journal {self._table.journal.url} is unavailable: {silence}", "unavailable")
+                self._give_up(waiter, now - silent_since)
+                return
         if not (yield max(until - now, MIN_SLEEP_S)) and until == self._poll_at:
             self._poll_at = -inf  # a timer may end early
+
+    def _give_up(self, waiter: _Waiter, silent_s: float) -> None:
+        """End a wait with what its last read has found. The reader may only be short of CPU time."""
+        text = f"the journal {self._table.journal.url} is unavailable: it has not answered for {silent_s:.3g} s"
+        with self._lock:
+            waiter.outcome, waiter.is_final = waiter.outcome or JournalError(text, "unavailable"), True
 
     # -- notifications ------------------------------------------------------------------------------------------------
 
@@ -299,12 +311,9 @@ class ResultWaits:
     # -- explanations -------------------------------------------------------------------------------------------------
 
     def _warn_if_stranded(self, info: TaskInfo, wake: Wake) -> Steps[None]:
-        """Warn if the task's server has no dispatcher. Of the waits that began together, only one does."""
-        table, server, warn, now = self._table, server_of(info), self._world.warn, self._world.now_s()
-        with self._lock:
-            if warn is None or now < self._dispatchers_checked_at.get(server, -inf) + WAIT_WARNING_S:
-                return
-            self._dispatchers_checked_at[server] = now
+        table, server, warn = self._table, server_of(info), self._world.warn
+        if warn is None:
+            return
 
         def check() -> None:
             if not workers.has_dispatcher(table, server):
@@ -314,6 +323,8 @@ class ResultWaits:
             yield from self._in_turn(check, wake)
 
     def _in_turn(self, work: Callable[[], str | None], wake: Wake) -> Steps[str | None]:
+        if self._explanations.queued >= MAX_QUEUED_EXPLANATIONS:
+            return None
         give_up_at = self._world.now_s() + EXPLANATION_WAIT_S
         if not (yield from self._explanations.acquire(wake, lambda: give_up_at - self._world.now_s())):
             return None

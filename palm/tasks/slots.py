@@ -10,12 +10,16 @@ from palm.messaging.steps import Steps, Wake
 
 
 class Slots:
-    """Limits how many operations run at once. Those that must wait are served in order. Thread-safe."""
+    """Limits how many operations run at once. Those that must wait are woken in order. Thread-safe."""
 
     def __init__(self, count: int) -> None:
         self._free = count
         self._queue = OrderedDict[Wake, None]()
         self._lock = RLock()  # never held during a wait, so the simulator need not replace it
+
+    @property
+    def queued(self) -> int:
+        return len(self._queue)
 
     def acquire(self, wake: Wake, remaining_s: Callable[[], float]) -> Steps[bool]:
         """Wait for a slot, which the caller must `release`. Returns False once `remaining_s` is used up."""
