@@ -35,7 +35,7 @@ class Origin(Struct, eq=False):
     """Wakes the code that waits for the call."""
     on_read: Callable[[], None] | None = None
     """For a stream, called before each attempt to read a result."""
-    on_error: Callable[[BaseException], Awaitable[None]] | None = None
+    on_error: Callable[[Origin, BaseException], Awaitable[None]] | None = None
     """For a stream, awaited before its iterator raises this exception."""
     before_cancelled: Callable[[], Awaitable[None]] | None = None
     """Awaited before a call that was asked to stop raises `JobCancelled`."""

@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from palm.core.route import Route, branches_after, stage_after
-from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
+from palm.errors import BadRequest, MessageFailed, PayloadTooLarge, drop_tracebacks
 from palm.payloads.codecs import (
     BadPayload,
     CodecName,
@@ -89,7 +89,10 @@ class ResultDecoder:
                 f"{subject} from {stage} is not the {self._codec.kind} that `returns` asks for: {error}"
             )
             failure.sequence, failure.definite = sequence, False
-            raise failure from error
+            try:
+                raise failure from error
+            finally:
+                del failure  # its traceback has this frame, and the cycle would keep the result
 
     def try_decode(self, sequence: int, result: bytes, stage: object, is_reduced: bool) -> tuple[Any, bool]:
         """Return `(value, True)`, or `(error, False)` if the result cannot be decoded. If `is_reduced`, `sequence`
@@ -98,6 +101,7 @@ class ResultDecoder:
         try:
             return self.decode(None if is_reduced else sequence, result, stage), True
         except MessageFailed as error:
+            drop_tracebacks([error])
             return error, False
 
 

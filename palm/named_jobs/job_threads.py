@@ -77,6 +77,11 @@ class JobThreads:
             for callback in self.on_stop:
                 callback()
 
+    def take_error(self) -> BaseException | None:
+        """Return `error` and clear it. Its traceback leads here, and the cycle would keep the run's payloads."""
+        error, self.error = self.error, None
+        return error
+
     def wait(self, is_done: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Wait until `is_done()` returns true. Returns False if `timeout_s` seconds pass first. Raises JobStopped if
         the job is stopping.

@@ -184,7 +184,10 @@ class ReductionSender:
             self._threads.late_error = error
             return
         self._outcome_queue.flush()
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # its traceback has this frame, and the cycle would keep the run's payloads
 
     def _commit_pass(self, outcomes: _NewOutcomes, failures: dict[int, Ending]) -> None:
         """Commit the results. The messages finish with them, unless a key has failed and needs them again."""

@@ -149,7 +149,10 @@ class RunRequest:
         if report:
             error = TooManyFailures(report)
             error.run = run
-            raise error
+            try:
+                raise error
+            finally:
+                del error  # its traceback has this frame, and the cycle would keep the payloads
         return run
 
     def cancel(self, wake: Wake) -> Steps[None]:

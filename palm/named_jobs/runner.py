@@ -523,7 +523,7 @@ class NamedJobRunner:
         if not isinstance(threads.error, JournalError):
             with suppress(JournalError, JobTakenOver):
                 _commit(shared, claim, may_be_pinned)  # saves the outcomes that have already arrived
-        raise threads.error or JobStopped()
+        raise threads.take_error() or JobStopped()
 
     def _stop(self, shared: SharedState, claim: Claim, error: BaseException) -> None:
         shared.threads.stop(error)

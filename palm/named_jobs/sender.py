@@ -120,7 +120,10 @@ class Segment:
         self._signal = client.core.world.create_signal()
         self._is_abandoned = False
         self._runner = runner = options.create_runner(
-            client.core, chain.from_iterable(self._batches(first, next_inputs)), route, self._pop_metadata
+            client.core,
+            chain.from_iterable(self._batches(first, next_inputs)),
+            route,
+            partial(_pop_metadata, self._metadata),
         )
         runner.spec.reports_keys = reduced is not None
         numbering = _numbering(first, 0)
@@ -245,9 +248,9 @@ class Segment:
         is_reusable = self._sends_records and not id.startswith(prefix)
         return encode_metadata(id=id, origin=f"{prefix}{sequence}" if is_reusable else "", record=record)
 
-    def _pop_metadata(self, indexes: range) -> list[bytes] | None:
-        metadata = self._metadata
-        return [metadata.pop(index, b"") for index in indexes] if metadata else None
+
+def _pop_metadata(metadata: dict[int, bytes], indexes: range) -> list[bytes] | None:
+    return [metadata.pop(index, b"") for index in indexes] if metadata else None
 
 
 def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:

@@ -77,22 +77,30 @@ class BlockingWait(Struct):
         return now >= self.ends_at
 
 
+class _Reader(Struct):
+    """The task that has last read a stream. In `StreamWait`, it would form a cycle with the origin."""
+
+    task: TaskRef | None
+
+    def on_read(self) -> None:
+        self.task = current_task()
+
+
 class StreamWait:
     """A coroutine's nested stream. The task that starts the stream can hand it to another task to read."""
 
     def __init__(self, work: Work, origin: Origin) -> None:
         self._work = work
         self._origin = origin
-        self._starter = self._reader = current_task()
-        origin.on_read = self._note_reader
-
-    def _note_reader(self) -> None:
-        self._reader = current_task()
+        self._starter = current_task()
+        self._reader = _Reader(self._starter)
+        origin.on_read = self._reader.on_read
 
     def request_if_awaited(self, function: asyncio.Task[Any]) -> None:
         # In Python 3.11, `wait_for` reads each result in a task that then ends.
-        is_reading = self._reader is not None and is_running(self._reader())
-        request_if_awaited(self._work, self._origin, self._reader if is_reading else self._starter, function)
+        reader = self._reader.task
+        is_reading = reader is not None and is_running(reader())
+        request_if_awaited(self._work, self._origin, reader if is_reading else self._starter, function)
 
 
 def warn_of_interruption(work: Work) -> None:

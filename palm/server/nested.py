@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import weakref
 from functools import partial
 from typing import Any, Callable, Mapping, TypedDict
 
@@ -160,16 +161,21 @@ def astream(server: object, route: RouteText, payload: Any, **options: Any) -> A
 
 def _start_stream(server: object, client: Any, route: RouteText, payload: Any, options: dict[str, Any]) -> Any:
     _begin_call(server, route)(None)  # a stream counts as run, whatever its outcome
-    end_wait = _prepare_call(server, route, options, lambda: job.cancel())
-    results = client.stream(route, payload, **options)
-    job = results._reader.job
-    if (work := CURRENT.get()) is not None:
-        job.origin.on_error = partial(_on_stream_error, work, work.index, job.origin)
+
+    def on_interrupt() -> None:
+        if (job := weak_job()) is not None:
+            job.cancel()
 
     def on_change() -> None:
-        if job.has_ended and end_wait is not None:
+        if end_wait is not None and (job := weak_job()) is not None and job.has_ended:
             end_wait()
 
+    end_wait = _prepare_call(server, route, options, on_interrupt)
+    results = client.stream(route, payload, **options)
+    job = results._reader.job
+    weak_job = weakref.ref(job)  # the job holds these callbacks, and a cycle would keep its payload
+    if (work := CURRENT.get()) is not None:
+        job.origin.on_error = partial(_on_stream_error, work, work.index)
     job.watch(on_change)
     return results
 

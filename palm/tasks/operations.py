@@ -194,7 +194,10 @@ class TaskOperations:
         decoder = None if returns is None else ResultDecoder(returns)
         stored = yield from self.wait(id, timeout, wake)
         if stored.info.error is not None:
-            raise with_context(stored.info.error)
+            try:
+                raise with_context(stored.info.error)
+            finally:
+                del stored  # the error's traceback has this frame, and the cycle would keep the callers' payloads
         if decoder is None:
             return list(map(tidy_if_json, stored.results))
         decoder.source_form = stored.form

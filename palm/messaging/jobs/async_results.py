@@ -61,6 +61,7 @@ class AsyncResults(AsyncIterator[Result]):
                     return value
             raise reader.job.take_error() or StopAsyncIteration
         except BaseException as error:  # re-raised
+            item = None  # see `ResultReader.value_of`
             try:
                 raise_if(await reader.leave(error))
             finally:

@@ -6,7 +6,7 @@ from itertools import repeat
 from typing import Any
 
 from palm.core.pickling import pickled_by_public_name
-from palm.errors import MessageFailed, PalmError
+from palm.errors import MessageFailed, PalmError, drop_tracebacks
 from palm.messaging.jobs.result_buffer import Ending, ReducedIndexes, endings_of
 from palm.messaging.jobs.runner import JobRunner
 from palm.messaging.payloads import ResultDecoder
@@ -41,6 +41,7 @@ def decode_outcome(outcome: Outcome, decoder: ResultDecoder, stage: object) -> O
     try:
         outcome.results = [decoder.decode(outcome.sequence, result, stage) for result in outcome.results]
     except MessageFailed as error:
+        drop_tracebacks([error])
         outcome.results, outcome.error = [], error
     return outcome
 

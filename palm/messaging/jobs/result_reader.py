@@ -52,7 +52,10 @@ class ResultReader:
                     self._last_undecodable = sequence  # the results of one message are consecutive
                     job.counts.undecodable += 1
             if not is_result and job.errors == "raise":
-                raise with_context(value)
+                try:
+                    raise with_context(value)
+                finally:
+                    del item, value  # the error's traceback has this frame, and the cycle would keep the job's payloads
             if not is_result and job.errors == "skip":
                 return SKIPPED
         return value
@@ -64,7 +67,7 @@ class ResultReader:
                 self.bar.step(None)  # the last messages may have had no result
             self.bar.stop()  # free the terminal line for the traceback
         if error is not None and self.job.origin is not None and self.job.origin.on_error is not None:
-            await self.job.origin.on_error(error)
+            await self.job.origin.on_error(self.job.origin, error)
         scope = self.job.take_scope()
         return None if scope is None else await scope.leave(error)
 

@@ -49,6 +49,7 @@ class Results(Iterator[Result]):
                     return value
             raise job.take_error() or StopIteration
         except BaseException as error:  # re-raised
+            item = None  # see `ResultReader.value_of`
             _fail_if_interrupted(job, error)
             try:
                 raise_if(complete(reader.leave, error))

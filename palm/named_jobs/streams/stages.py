@@ -599,8 +599,7 @@ class _StatefulServer:
 
     def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         self.table = StateTable(job.id, index)
-        self.needs_times = False
-        """Whether the server is a `TimedServer` with `time`, so that keys without times come from another class."""
+        self.requests = _Requests(job, index)
         self._job = job
         self._index = index
         self._takes = description.takes
@@ -608,7 +607,7 @@ class _StatefulServer:
         self._has_json_windows = self._is_windowed and description.value_encoding == "json"
         # Like a timeout, a deadline applies to a request, and its expiry would make the other events run again.
         sends_singly = description.applies_singly or job.has_deadline
-        self._sender = PartitionedSender(job.route[index], self._send, sends_singly=sends_singly)
+        self._sender = PartitionedSender(job.route[index], self.requests.send, sends_singly=sends_singly)
         self._spellings = KeySpellings(job.id, index, job.queries)
         self._spellings_lock = threading.Lock()
         self._states: States = {}
@@ -708,7 +707,17 @@ class _StatefulServer:
         keys = sorted(compress(after, map(ne, before.values(), after.values())))
         self.table.save_columns(tx, *self._columns_of(keys), list(map(after.__getitem__, keys)))
 
-    def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
+
+class _Requests:
+    """Sends a stage's requests. In `_StatefulServer`, this would form a reference cycle that keeps the states."""
+
+    def __init__(self, job: SenderContext, index: int) -> None:
+        self._job = job
+        self._index = index
+        self.needs_times = False
+        """Whether the server is a `TimedServer` with `time`, so that keys without times come from another class."""
+
+    def send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         if self.needs_times:
             return send_to_timed_servers(self._job, self._index, ids, payloads, _has_no_times)
         if operation == "apply":

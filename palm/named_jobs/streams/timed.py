@@ -151,7 +151,7 @@ class EventTimeStage(TimedStage):
     ) -> None:
         super().__init__(job, index, description, idle_s, reads_source=reads_source)
         self.follows_clock = idle_s is not None
-        self._server.needs_times = True
+        self._server.requests.needs_times = True
         self._late_us = late_us
         self._source_indexes: dict[str | None, int] = {name: number for number, name in enumerate(job.merged)}
         self._idle_from_us: int | None = None

@@ -7,7 +7,7 @@ The attributes of `self.message` are computed only when they are accessed.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any, Protocol
 
@@ -236,7 +236,10 @@ class Work(Struct):
         is_busy = any(check(task) for check in list(self.busy_checks or ()))
         if is_busy or left_ns > 0:
             left_ns -= 0 if is_busy else IDLE_POLL_NS
-            self.idle_timer = task.get_loop().call_later(IDLE_POLL_NS / 1e9, self._cancel_when_idle, task, left_ns)
+            # A cancelled timer keeps its context, and the current one may hold this object.
+            self.idle_timer = task.get_loop().call_later(
+                IDLE_POLL_NS / 1e9, self._cancel_when_idle, task, left_ns, context=Context()
+            )
             return
         self.is_idle_cancelled = True
         cancel_alone(task)

@@ -81,22 +81,28 @@ class Scope:
                     error = RuntimeError(f"middleware {_name_of(generator)!r} must yield only once")
             except BaseException as raised:  # returned to the caller, which raises it
                 error = raised if raised is error else _as_failure(raised)
-        return error.with_traceback(frames) if error is not None and error is original else error
+        try:
+            return error.with_traceback(frames) if error is not None and error is original else error
+        finally:
+            del error, original  # as in `raise_if`
 
 
 async def _resume(generator: _Started, error: BaseException | None, *, is_leaving: bool = False) -> bool:
     """Run a middleware up to its next `yield`, and return False if it returns instead."""
-    if isinstance(generator, Generator):
-        try:
-            next(generator) if error is None else generator.throw(error)
-        except StopIteration as end:
-            _check_returned(generator, None if is_leaving else end.value)
-            return False
-    else:
-        try:
-            await (anext(generator) if error is None else generator.athrow(error))
-        except StopAsyncIteration:
-            return False
+    try:
+        if isinstance(generator, Generator):
+            try:
+                next(generator) if error is None else generator.throw(error)
+            except StopIteration as end:
+                _check_returned(generator, None if is_leaving else end.value)
+                return False
+        else:
+            try:
+                await (anext(generator) if error is None else generator.athrow(error))
+            except StopAsyncIteration:
+                return False
+    finally:
+        del error  # as in `raise_if`
     return True
 
 
@@ -135,7 +141,10 @@ def complete(function: Callable[[*Arguments], Coroutine[Any, Any, Value]], *argu
 
 def raise_if(error: BaseException | None) -> None:
     if error is not None:
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # its traceback has this frame, and the cycle would keep the payloads in all frames
 
 
 def _check_returned(middleware: object, value: object) -> None:
@@ -171,6 +180,8 @@ def await_in_context(context: Context, step: Coroutine[Any, Any, Value]) -> Gene
         except StopIteration as end:
             value: Value = end.value
             return value
+        finally:
+            error = None  # as in `raise_if`
         try:
             error = yield future
         except BaseException as thrown:  # a cancellation, which is passed on to the coroutine

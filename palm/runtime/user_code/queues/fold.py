@@ -32,7 +32,7 @@ from palm.core.reduction.folding import (
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key, encoding_and_identity
 from palm.core.reduction.tables import Table
 from palm.core.release import old_peer_refusal
-from palm.errors import BadFrame
+from palm.errors import BadFrame, drop_tracebacks
 from palm.payloads.pairs import PairCodec
 from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.declarations.type_hints import CHECK_ATTRIBUTE, with_codec
@@ -367,7 +367,9 @@ class FoldCall(RunningFold):
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
         hook = "map" if self.maps else "key"
         name = hook if user_error.key is None else self._name
-        return self._context.outcomes.exception_failure(name, user_error.error, attempt)
+        failure = self._context.outcomes.exception_failure(name, user_error.error, attempt)
+        drop_tracebacks([user_error.error])
+        return failure
 
     # -- on the host's thread -----------------------------------------------------------------------------------------
 

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from palm.core.effect import Invoke
 from palm.core.message import Status
 from palm.ports.host import CancelItems
@@ -34,6 +36,7 @@ class PlainQueue:
         context.reporter.add(self.name, call)
         if self.runner.awaits:
             limit = context.time_limit(effect)
+            call.work.invocation = None  # each coroutine has a `Work` of its own
             call.cancel = context.executor.execute_async(call.run_async, indices, call.done_async, limit)
         else:
             outcomes = self.runner.run_each(call, call.work, indices)
@@ -42,9 +45,9 @@ class PlainQueue:
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         for call in invocations:
             assert isinstance(call, PlainCall), "this queue has no other invocations"
-            if call.cancel is None:
+            if not self.runner.awaits:
                 call.withdraw()
-            else:  # coroutines all begin at once
+            elif call.cancel is not None:  # coroutines all begin at once
                 call.cancel(partial(call.take_interrupt, self.runner.cancellable))
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
@@ -66,7 +69,7 @@ class PlainCall(Invocation):
         position of the last message that has started.
         """
         self.cancel: CancelItems | None = None
-        """Cancels the coroutines of an `async def` function."""
+        """Cancels the coroutines of an `async def` function, until all of them have returned."""
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""
         self._withdrawn: Collection[int] = ()
@@ -86,15 +89,18 @@ class PlainCall(Invocation):
         self._reported += len(outcomes)
         if not self._withdrawn:
             reporter.finish(self, first, outcomes)
-            if not (self.unfinished or self.unwanted or self.requested):
-                # The cycle would keep large payloads until the garbage collector runs, which few objects delay.
-                self.work.invocation = None
-            return
-        ended = {index: outcome for index, outcome in enumerate(outcomes, first) if index not in self._withdrawn}
-        if ended:
+        elif ended := {index: value for index, value in enumerate(outcomes, first) if index not in self._withdrawn}:
             reporter.finish_soon(self, [*ended], [*ended.values()])
+        # The cycle would keep large payloads until the garbage collector runs, which few objects delay.
+        if not (self.unfinished or self.abandoned or self.unwanted or self.requested):
+            self.work.invocation = None
+        elif self._reported == len(self.effect.batch):
+            self.work = replace(self.work, invocation=None)  # the function's threads may still poll the original
 
     def done_async(self, index: int, outcome: Any) -> None:
+        self._reported += 1
+        if self._reported == len(self.effect.batch.sequences):
+            self.cancel = None  # it refers to this object, so only the garbage collector would free the payloads
         self.queue.context.reporter.finish_returned(self, index, outcome)
 
     # -- where user code runs -----------------------------------------------------------------------------------------
