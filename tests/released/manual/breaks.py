@@ -260,7 +260,7 @@ BREAKS = {
     ),
     "long cron expressions": Break(
         "Shorten a cron expression of over 1,000 characters",
-        programs=(Program(ENQUEUE.format("tasks.db", LONG_CRON), before="stored", now="1,000 characters"),),
+        programs=(Program(ENQUEUE.format("tasks.db", LONG_CRON), before="stored", now="the limit is 1,000"),),
     ),
     "unnamed schedules": Break(
         "Give names to schedules that one client stores with the same route and payload",
