@@ -10,6 +10,7 @@ import pytest
 from palm.connectors.files.formats.csv_writer import CsvWriter
 from palm.connectors.files.formats.parquet import read_parquet
 from palm.connectors.files.formats.parquet_batches import MIN_FIRST_ROWS, BatchReader
+from palm.connectors.files.formats.parquet_chunks import ParquetChunks
 
 CELL_BYTES, ROWS, MAX_BYTES = 20_000, 600, 500_000
 DIFFERENT = [f"{number:05}" * (CELL_BYTES // 5) for number in range(ROWS)]
@@ -46,7 +47,7 @@ def test_small_rows_come_in_full_batches(is_category):
 
     sizes = [len(batch) for batch in BatchReader(parquet, 1000, MAX_BYTES)]
 
-    assert sizes[0] >= MIN_FIRST_ROWS and set(sizes[1:-1]) == {1000}
+    assert sizes[0] >= MIN_FIRST_ROWS and sum(sizes[:2]) == 1000 and set(sizes[2:]) == {1000}
 
 
 @pytest.mark.parametrize("format", ["csv", "parquet"])
@@ -60,3 +61,16 @@ def test_existing_output_is_read_back_in_pieces(format):
 
     assert [row["cell"] for rows in batches for row in rows] == DIFFERENT
     assert max(map(len, batches)) * CELL_BYTES < 5 << 20
+
+
+@pytest.mark.parametrize(("batch_rows", "group_rows"), [(500, 4000), (16, 4000), (500, 700)])
+def test_chunk_keeps_the_order_of_many_categories_across_batches(batch_rows, group_rows):
+    categories = [f"size {number:05}" for number in reversed(range(10_000))]
+    codes = [number * 7919 % len(categories) for number in range(4000)]
+    column = pa.DictionaryArray.from_arrays(pa.array(codes, pa.int32()), categories, ordered=True)
+    parquet = pq.ParquetFile(as_parquet(column, row_group_size=group_rows))
+    chunks = ParquetChunks(iter(BatchReader(parquet, batch_rows)), as_json=False)
+
+    for start in range(0, len(codes), 500):
+        cells = chunks.take(500, 1 << 30)["cell"].to_pandas()
+        assert list(cells.sort_values()) == [categories[code] for code in sorted(codes[start : start + 500])]

@@ -43,10 +43,13 @@ class BatchReader:
         max_rows = min(self._max_rows, max(1, self._max_bytes * group_rows // size_bytes))
         # No row is larger than its whole group, unless it repeats a value in a list.
         rows = self._fitting_rows or max(MIN_FIRST_ROWS, self._max_bytes // size_bytes)
+        read_rows = 0
         for batch in self._parquet.iter_batches(min(rows, max_rows), [group], self._names, use_threads=False):
             self._fitting_rows = self._max_bytes * len(batch) // max(1, self._size_of(batch)) + 1
             yield batch
-            self._parquet.reader.set_batch_size(min(self._fitting_rows, max_rows))
+            read_rows += len(batch)
+            # A short batch must not shift the later ones, or each chunk would be made of two.
+            self._parquet.reader.set_batch_size(min(self._fitting_rows, max_rows - read_rows % max_rows))
 
     def _size_of(self, batch: Any) -> int:
         """Estimate the size of the rows' own values. A dictionary has those of a whole row group."""

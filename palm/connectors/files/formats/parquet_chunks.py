@@ -47,12 +47,15 @@ class ParquetChunks:
                 unmeasured.clear()
                 stop = min(stop, batch.stop_after(start, room_bytes))
                 room_bytes -= batch.size_of(start, stop)
-            piece = batch.rows.slice(start, stop - start)
-            # Functions that take bytes may rely on a category having the same code in every chunk.
-            pieces.append(piece if self._as_json else _without_unused_values(piece, batch.dictionary_columns))
+            pieces.append(batch.rows.slice(start, stop - start))
+            dictionary_columns = batch.dictionary_columns
             max_rows -= stop - start
             self._next_row = stop
-        return pyarrow.Table.from_batches(pieces) if pieces else None
+        if not pieces:
+            return None
+        table = pyarrow.Table.from_batches(pieces)
+        # Functions that take bytes may rely on a category having the same code in every chunk.
+        return table if self._as_json else _without_unused_values(table, dictionary_columns)
 
     def _unfinished_batch(self) -> _Batch | None:
         if self._batch is None or self._next_row == len(self._batch.rows):
@@ -99,15 +102,20 @@ def _with_sizes(batches: Iterator[Any], as_json: bool) -> Iterator[_Batch]:
         yield _Batch(batch, sizes, dictionaries)
 
 
-def _without_unused_values(batch: Any, dictionary_columns: list[int]) -> Any:
+def _without_unused_values(table: Any, dictionary_columns: list[int]) -> Any:
     """Shorten large dictionaries, which would otherwise be sent whole with each chunk. Their order is kept."""
     for index in dictionary_columns:
-        if batch[index].dictionary.nbytes > _WHOLE_DICTIONARY_BYTES:
-            column = batch[index]
-            used = column.indices.drop_null().unique().sort()
-            indices = pyarrow.compute.index_in(column.indices, used).cast(column.type.index_type)
-            column = pyarrow.DictionaryArray.from_arrays(
-                indices, column.dictionary.take(used), ordered=column.type.ordered
-            )
-            batch = batch.set_column(index, batch.field(index), column)
-    return batch
+        pieces = table[index].chunks
+        if all(piece.dictionary.nbytes <= _WHOLE_DICTIONARY_BYTES for piece in pieces):
+            continue
+        if len(pieces) > 1 and all(piece.dictionary.equals(pieces[0].dictionary) for piece in pieces[1:]):
+            # Separate parts of a dictionary would not show the order of all its values.
+            pieces = [pyarrow.concat_arrays(pieces)]
+        table = table.set_column(index, table.field(index), pyarrow.chunked_array(list(map(_shortened, pieces))))
+    return table
+
+
+def _shortened(column: Any) -> Any:
+    used = column.indices.drop_null().unique().sort()
+    indices = pyarrow.compute.index_in(column.indices, used).cast(column.type.index_type)
+    return pyarrow.DictionaryArray.from_arrays(indices, column.dictionary.take(used), ordered=column.type.ordered)
