@@ -204,7 +204,7 @@ class JournalWatch:
                 jobs = named_jobs.list()
                 faults, last_failures = self._read_faults()
                 has_django = any(is_django_server(backlog.server) for backlog in backlogs)
-                busy = [backlog.server for backlog in backlogs if backlog.waiting or backlog.delayed]
+                busy = [one.server for one in backlogs if one.dispatchers and (one.waiting or one.delayed)]
                 view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
