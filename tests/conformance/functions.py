@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import pickle
 from collections.abc import Callable
+from textwrap import indent
 
 import pytest
 
@@ -272,7 +273,7 @@ def function_exception_is_logged_by_the_server(client: Client) -> None:
         client.call("hooked.stumbles", b"x", trace=TRACE)
     query = {"level": "ERROR", "text": "hooked.stumbles raised ValueError at message 0 of job ", "last": 1}
     [line] = json.loads(client.call("hooked._log_query", json.dumps(query).encode()))
-    assert caught.value.remote_traceback.rstrip() in line["text"] and line["trace"] == TRACE.hex()
+    assert indent(caught.value.remote_traceback.rstrip(), "  ") in line["text"] and line["trace"] == TRACE.hex()
 
 
 def underscore_names_are_reserved(client: Client) -> None:
