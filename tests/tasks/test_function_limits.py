@@ -395,7 +395,7 @@ def test_server_that_gets_only_messages_refuses_the_options(options: dict) -> No
 
     with Simulation() as sim, pytest.raises(palm.PalmError, match="a ScatterGatherServer gets only messages"):
         sim.serve(Search)
-        sim.let_servers_start()
+        sim._let_servers_start()
 
 
 @pytest.mark.parametrize(
