@@ -30,10 +30,14 @@ holder again. This is less than the time after which it can be taken for dead.
 # The statistics of a queue are always out of date, and a plan that trusts them can read every row.
 _PREFER_INDEXES = "SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)"
 
-_NEXT_SERVER = "(SELECT MIN(server) FROM palm_tasks WHERE namespace = listed.namespace AND server > listed.server)"
-_NEXT_NAMESPACE = "(SELECT MIN(namespace) FROM palm_tasks WHERE namespace > listed.namespace)"
+_NEXT_SERVER = (
+    "(SELECT server FROM palm_tasks WHERE namespace = listed.namespace AND server > listed.server "
+    "ORDER BY server LIMIT 1)"
+)
+_NEXT_NAMESPACE = "(SELECT namespace FROM palm_tasks WHERE namespace > listed.namespace ORDER BY namespace LIMIT 1)"
 _WITH_SERVERS = (
-    "WITH RECURSIVE listed (namespace, server) AS (SELECT MIN(namespace), CAST('' AS TEXT) FROM palm_tasks UNION ALL "
+    "WITH RECURSIVE listed (namespace, server) AS ("
+    "SELECT (SELECT namespace FROM palm_tasks ORDER BY namespace LIMIT 1), CAST('' AS TEXT) UNION ALL "
     f"SELECT CASE WHEN {_NEXT_SERVER} IS NULL THEN {_NEXT_NAMESPACE} ELSE namespace END, COALESCE({_NEXT_SERVER}, '') "
     "FROM listed WHERE namespace IS NOT NULL)"
 )

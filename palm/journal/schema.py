@@ -487,6 +487,21 @@ TENANT_LIMITS: Migration = (
     )""",
     "CREATE INDEX palm_key_rates_by_expiry ON palm_key_rates (namespace, target, expires_at)",
     {"postgresql": [_grant_like_tasks("palm_key_rates")]},
+    # The plan that PostgreSQL makes for `palm_keep_failure` while the table is small reads all of it.
+    {
+        "postgresql": [
+            "DROP TRIGGER palm_keep_failure ON palm_tasks",
+            *_guard(
+                "palm_keep_failures",
+                "DELETE",
+                "OLD.state <> 'done'",
+                "UPDATE palm_tasks SET run_when = 'ended' WHERE run_when = 'failed' AND number = ANY(ARRAY("
+                "SELECT task FROM palm_task_parents WHERE parent BETWEEN OLD.number AND OLD.number ORDER BY parent))",
+                "FALSE",
+                timing="AFTER",
+            )["postgresql"],
+        ]
+    },
     # A task that has freed its key's slot must wait for one again, whichever release finds it due.
     _guard(
         "palm_requeue_parked",

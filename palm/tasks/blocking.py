@@ -23,12 +23,22 @@ from typing import Callable, Collection, NamedTuple, Sequence
 from palm.core.route import Route
 from palm.errors import DeadlineExpired, DependencyFailed
 from palm.ports.journal import Row
-from palm.tasks.conditions import IS_UNDECIDED, decide
+from palm.tasks.conditions import IS_UNDECIDED, PARENT_NUMBER, decide
 from palm.tasks.notices import CHECK
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import parse_queue
-from palm.tasks.states import IS_PAST_KEEP
-from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column, listed_ids
+from palm.tasks.states import IS_PAST_KEEP, any_child
+from palm.tasks.transaction import (
+    FAIL,
+    GO_HOME,
+    LISTED_NUMBER,
+    MAX_SWEEP_TASKS,
+    WAITING,
+    TaskTransaction,
+    first_column,
+    listed_ids,
+    unindexed,
+)
 
 CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')"
 """The condition of the index `palm_tasks_by_deadline`. A task whose process crashed counts as started."""
@@ -47,7 +57,9 @@ _HAS_FAILED = (
     "COALESCE((SELECT state FROM palm_tasks AS parent WHERE parent.number = edge.parent), 'failed') "
     "IN ('failed', 'cancelled')"
 )
-HAS_FAILED_PARENT = f"EXISTS (SELECT 1 FROM {_EDGES} AS edge WHERE edge.task = palm_tasks.number AND {_HAS_FAILED})"
+HAS_FAILED_PARENT = (
+    f"((SELECT 1 FROM {_EDGES} AS edge WHERE edge.task = palm_tasks.number AND {_HAS_FAILED} LIMIT 1) IS NOT NULL)"
+)
 """The SQL condition that a task would fail at once if it were replayed. A missing parent counts as failed."""
 
 _LOCKED = "SELECT number FROM palm_tasks WHERE needs_check = 2 AND number {numbers}"
@@ -56,12 +68,9 @@ _LOCKED = "SELECT number FROM palm_tasks WHERE needs_check = 2 AND number {numbe
 SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
 _AFFECTED = (
     "SELECT number FROM palm_tasks WHERE number {numbers} "
-    "UNION ALL SELECT task FROM palm_task_parents WHERE parent {numbers}"
+    "UNION ALL SELECT task FROM (SELECT task FROM palm_task_parents WHERE parent {numbers} ORDER BY parent) AS children"
 )
 """Some tasks, and those that have them in their `after=`."""
-
-_AFFECTED_WITHOUT_KEY = f"SELECT number FROM palm_tasks WHERE key IS NULL AND number IN ({_AFFECTED})"
-_AFFECTED_KEYS = f"SELECT DISTINCT namespace, key FROM palm_tasks WHERE number IN ({_AFFECTED})"
 
 MAX_NEWEST_TASKS = 200
 
@@ -70,6 +79,16 @@ MAX_PASSED_KEYS = 100
 
 MAX_UNBLOCKED_TASKS = 32
 """How many tasks of one key are unblocked at once. This bounds the ready tasks that other keys' tasks queue behind."""
+
+
+def _affected_without_key(tx: TaskTransaction) -> str:
+    return f"SELECT number FROM palm_tasks WHERE key IS NULL AND number {tx.is_among(_AFFECTED)}"
+
+
+def _affected_keys(tx: TaskTransaction) -> str:
+    # The concatenation keeps PostgreSQL from walking an index by namespace to save a sort.
+    keys = f"SELECT namespace || '' AS namespace, key FROM palm_tasks WHERE number {tx.is_among(_AFFECTED)}"
+    return f"SELECT DISTINCT namespace, key FROM ({keys}) AS keyed"
 
 
 def _has_no_parents(table: str) -> str:
@@ -110,8 +129,7 @@ Django task because of its name, and a unique task because a transaction holds i
 
 _HAS_ONLY_KEY = (
     f"key || '' IS NOT NULL AND {_has_no_parents('task')} "
-    f"AND (SELECT task FROM {_EDGES} WHERE parent = task.number ORDER BY parent LIMIT 1) IS NULL "
-    "AND (SELECT task FROM palm_task_parents WHERE parent = task.number ORDER BY parent LIMIT 1) IS NULL"
+    f"AND {any_child('task.number', table=_EDGES)} IS NULL AND {any_child('task.number')} IS NULL"
 )
 """`task` has a key, but neither parents nor dependents. The concatenation rules out the indexes by key."""
 
@@ -166,7 +184,8 @@ def yield_turns(tx: TaskTransaction, numbers: Collection[int]) -> None:
     A snooze has no limit, so by row number the oldest tasks of a key could take turns forever. Each slot therefore goes
     to the oldest task that has never started, or else to the next after the one that has snoozed.
     """
-    snoozed = "SELECT namespace, key, MAX(number) AS number FROM palm_tasks WHERE number {numbers} GROUP BY 1, 2"
+    columns = "namespace || '' AS namespace, key, MAX(number) AS number"
+    snoozed = f"SELECT {columns} FROM palm_tasks WHERE number {{numbers}} GROUP BY 1, 2"
     fresh, following = next_blocked("0", "started_at IS NULL"), next_blocked("task.number")
     unblock = _unblock_sql(tx, f"SELECT COALESCE(({fresh}), ({following})) FROM ({snoozed}) AS task")
 
@@ -245,38 +264,39 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     listed = listed_ids(tx.dialect, "task.after_ids")
     for lock in tx.locking_namespace():
         tx.raw.defer(*lock)
-    run(
-        "UPDATE palm_tasks SET needs_check = 2 "
-        f"WHERE number IN (SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_changing})"
-    )
+    to_lock = f"SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_changing}"
+    run(f"UPDATE palm_tasks SET needs_check = 2 WHERE number {tx.is_among(to_lock)}")
+    is_locked = tx.is_among(_LOCKED)
     # A missing parent gets the row number 0.
     run(
-        f"INSERT INTO {_EDGES} (task, parent_id, parent) SELECT task.number, listed.value, COALESCE((SELECT number "
-        "FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value AND (number < task.number OR "
-        f"state = 'done')), 0) FROM palm_tasks AS task, {listed} WHERE task.number IN ({_LOCKED})"
+        f"INSERT INTO {_EDGES} (task, parent_id, parent) SELECT task.number, listed.value, "
+        f"COALESCE({PARENT_NUMBER}, 0) FROM palm_tasks AS task, {listed} WHERE task.number {is_locked}"
     )
-    run(
-        "UPDATE palm_tasks SET is_watched = 1 WHERE number IN (SELECT number FROM palm_tasks WHERE is_watched = 0 AND "
-        f"finished_at IS NULL AND number IN (SELECT parent FROM {_EDGES} WHERE task IN ({_LOCKED})) "
-        f"{tx.skip_changing})"
+    parents = f"SELECT parent FROM {_EDGES} WHERE task {is_locked}"
+    unwatched = (
+        f"SELECT number FROM palm_tasks WHERE is_watched = 0 AND finished_at IS NULL AND number {tx.is_among(parents)}"
     )
+    run(f"UPDATE palm_tasks SET is_watched = 1 WHERE number {tx.is_among(f'{unwatched} {tx.skip_changing}')}")
     # `palm_task_dependencies` has only the unmet dependencies, so another table keeps all parents.
     run(
-        f"INSERT INTO palm_task_parents (task, parent) SELECT task, parent FROM {_EDGES} WHERE task IN ({_LOCKED}) "
-        f"UNION SELECT task, parent FROM {_EDGES} WHERE parent IN ({_LOCKED}) ON CONFLICT DO NOTHING"
+        f"INSERT INTO palm_task_parents (task, parent) SELECT task, parent FROM {_EDGES} WHERE task {is_locked} "
+        f"UNION SELECT task, parent FROM {_EDGES} WHERE parent {is_locked} ON CONFLICT DO NOTHING"
     )
-    run(f"DELETE FROM {_EDGES} WHERE parent IN ({_LOCKED} AND state = 'done')")
-    run(f"DELETE FROM {_EDGES} AS edge WHERE task IN ({_LOCKED}) AND (SELECT state {parent}) = 'done'")
+    done = f"{_LOCKED} AND state || '' = 'done'"
+    run(f"DELETE FROM {_EDGES} WHERE parent {tx.is_among(done)}")
+    run(f"DELETE FROM {_EDGES} AS edge WHERE task {is_locked} AND (SELECT state {parent}) = 'done'")
+    waiting = f"SELECT task FROM {_EDGES} WHERE parent {tx.is_among(f'{_LOCKED} AND finished_at IS NOT NULL')}"
     run(
         "UPDATE palm_tasks SET needs_check = 1 WHERE needs_check = 0 AND finished_at IS NULL "
-        f"AND number IN (SELECT task FROM {_EDGES} WHERE parent IN ({_LOCKED} AND finished_at IS NOT NULL))"
+        f"AND number {tx.is_among(waiting)}"
     )
     run(
-        "UPDATE palm_tasks SET after_ids = NULL, needs_check = CASE WHEN finished_at IS NULL AND EXISTS (SELECT 1 "
-        f"FROM {_EDGES} AS edge WHERE task = palm_tasks.number AND NOT EXISTS (SELECT 1 {parent} AND is_watched = 1 "
-        f"AND finished_at IS NULL)) THEN 1 ELSE 0 END, {_CHECKED} WHERE needs_check = 2 AND number {{numbers}}"
+        "UPDATE palm_tasks SET after_ids = NULL, needs_check = CASE WHEN finished_at IS NULL AND (SELECT 1 "
+        f"FROM {_EDGES} AS edge WHERE task = palm_tasks.number AND NOT COALESCE((SELECT is_watched = 1 "
+        f"AND finished_at IS NULL {parent}), FALSE) LIMIT 1) = 1 THEN 1 ELSE 0 END, {_CHECKED} "
+        "WHERE needs_check = 2 AND number {numbers}"
     )
-    unblock = _unblock_sql(tx, _oldest_blocked(_AFFECTED_KEYS), _AFFECTED_WITHOUT_KEY)
+    unblock = _unblock_sql(tx, _oldest_blocked(_affected_keys(tx)), _affected_without_key(tx))
     tx.defer_for_tasks(unblock, numbers, *[tx.now] * 3)
 
 
@@ -288,7 +308,7 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     find_unblocked = tx.query_tasks(_unblocked_query(tx), numbers, tx.namespace)
     find_affected = tx.query_tasks(
         f"SELECT number, server, needs_check, {IS_UNDECIDED}, {_MAY_NEED_PARKING} FROM palm_tasks "
-        f"WHERE (needs_check = 1 OR run_when IS NOT NULL OR is_unordered = 1) AND number IN ({_AFFECTED})",
+        f"WHERE (needs_check = 1 OR run_when IS NOT NULL OR is_unordered = 1) AND number {tx.is_among(_AFFECTED)}",
         numbers,
     )
     unblocked, affected = tx.run(together(find_unblocked, find_affected))
@@ -299,10 +319,10 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     for server in sorted(set(left.values())):
         tx.notify(server, f"{CHECK} {min(left)}")
     rows = tx.for_tasks(
-        "SELECT task.number, edge.parent, parent_id, task.id, CASE WHEN parent.id = parent_id THEN parent.state END "
-        f"FROM {_EDGES} AS edge JOIN palm_tasks AS task ON task.number = edge.task "
-        "LEFT JOIN palm_tasks AS parent ON parent.number = edge.parent WHERE task.finished_at IS NULL AND "
-        "COALESCE(parent.state, 'failed') IN ('failed', 'cancelled') AND edge.task {numbers}",
+        "SELECT task, parent, parent_id, (SELECT id FROM palm_tasks WHERE number = edge.task), "
+        "(SELECT CASE WHEN id = parent_id THEN state END FROM palm_tasks WHERE number = edge.parent) "
+        f"FROM {_EDGES} AS edge WHERE (SELECT finished_at IS NULL FROM palm_tasks WHERE number = edge.task) "
+        f"AND {_HAS_FAILED} AND task {{numbers}}",
         left,
     )
     oldest_parents = {number: rest for number, *rest in sorted(rows, reverse=True)}
@@ -314,7 +334,7 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
         # Locking the parent makes a concurrent replay wait, so that it finds this task failed and revives it.
         sql = (
             f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL AND (? = 1 OR EXISTS (SELECT 1 "
-            f"FROM palm_tasks WHERE number = ? AND state IN ('failed', 'cancelled') {tx.skip_changing}))"
+            f"FROM palm_tasks WHERE number = ? AND state || '' IN ('failed', 'cancelled') {tx.skip_changing}))"
         )
         updates.append((sql, [*tx.failure_values(error), number, int(state is None), parent]))
     tx.run(tx.end_with_errors(updates))
@@ -325,7 +345,7 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
 
 def _park_delayed(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
     """Park those of the tasks whose parents are done but whose delay has not passed, and return them."""
-    is_delayed = f"state || '' = 'scheduled' AND not_before > ? AND {_has_no_parents('palm_tasks')}"
+    is_delayed = f"state = 'scheduled' AND not_before > ? AND {_has_no_parents('palm_tasks')}"
     changes = f"due_at = not_before, {PARK_IF_UNORDERED}"
     return tx.update_waiting(changes, numbers, tx.now, where=f"{_MAY_NEED_PARKING} AND {is_delayed}")
 
@@ -333,14 +353,14 @@ def _park_delayed(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
 def _unblocked_query(tx: TaskTransaction) -> str:
     """Return the query for the affected tasks without a key, and for the unblocked tasks of the affected keys."""
     is_unblocked = "key IS NOT NULL AND finished_at IS NULL AND is_blocked = 0"
-    keys = f"SELECT key FROM ({_AFFECTED_KEYS}) AS affected"
+    keys = f"SELECT CAST(? AS TEXT) AS own_namespace, key AS own_key FROM ({_affected_keys(tx)}) AS affected"
+    of_key = f"namespace = own_namespace AND {is_unblocked} AND key = own_key"
+    # In a plain join, either database may read the tasks of all keys. These forms start from the affected ones.
     if tx.dialect == "sqlite":
-        # With `key IN`, SQLite reads the tasks of all keys. CROSS JOIN makes it start from the affected ones.
-        tables = f"(SELECT ? AS own_namespace, key AS affected_key FROM ({keys})) CROSS JOIN palm_tasks"
-        of_keys = f"FROM {tables} WHERE namespace = own_namespace AND {is_unblocked} AND key = affected_key"
+        of_keys = f"FROM ({keys}) CROSS JOIN palm_tasks WHERE {of_key}"
     else:
-        of_keys = f"FROM palm_tasks WHERE namespace = ? AND {is_unblocked} AND key {tx.is_among(keys)}"
-    without_key = f"FROM palm_tasks WHERE number IN ({_AFFECTED_WITHOUT_KEY})"
+        of_keys = f"FROM ({keys}) AS own, LATERAL (SELECT * FROM palm_tasks WHERE {of_key} OFFSET 0) AS unblocked"
+    without_key = f"FROM palm_tasks WHERE number {tx.is_among(_affected_without_key(tx))}"
     return f"SELECT {WAITING} {of_keys} UNION ALL SELECT {WAITING} {without_key}"
 
 
@@ -348,8 +368,8 @@ def missing_parent(tx: TaskTransaction, number: int) -> str | None:
     """Return an id in the `after=` of a new task that no earlier task has."""
     listed = listed_ids(tx.dialect, "COALESCE(task.after_ids, task.when_ids)")
     rows = tx.execute(
-        f"SELECT listed.value FROM palm_tasks AS task, {listed} WHERE task.number = ? AND (SELECT number FROM "
-        "palm_tasks WHERE namespace = task.namespace AND id = listed.value AND number < task.number) IS NULL LIMIT 1",
+        f"SELECT listed.value FROM palm_tasks AS task, {listed} WHERE task.number = ? "
+        f"AND COALESCE({LISTED_NUMBER}, task.number) >= task.number LIMIT 1",
         [number],
     )
     return rows[0][0] if rows else None
@@ -379,7 +399,9 @@ def replay(tx: TaskTransaction, numbers: Collection[int], *, resumes: bool) -> l
     )
     finish_with_late_results(tx, replayed)
     return first_column(
-        tx.for_tasks("SELECT number FROM palm_tasks WHERE needs_check = 1 AND number {numbers}", replayed)
+        tx.for_tasks(
+            f"SELECT number FROM palm_tasks WHERE {unindexed('needs_check = 1')} AND number {{numbers}}", replayed
+        )
     )
 
 
@@ -395,10 +417,9 @@ def finish_with_late_results(tx: TaskTransaction, numbers: Collection[int]) -> N
 
 def failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, Route]:
     """Return the route of each task that has failed because of a parent, and has one of these tasks as a parent."""
-    sql = (
-        f"SELECT number, queue FROM palm_tasks WHERE state = 'failed' AND error LIKE ? AND NOT {IS_PAST_KEEP} "
-        f"AND number IN (SELECT task FROM {_EDGES} WHERE parent {{numbers}})"
-    )
+    has_failed = unindexed(f"state = 'failed' AND error LIKE ? AND NOT {IS_PAST_KEEP}")
+    children = f"SELECT task FROM {_EDGES} WHERE parent {{numbers}}"
+    sql = f"SELECT number, queue FROM palm_tasks WHERE {has_failed} AND number {tx.is_among(children)}"
     rows = tx.for_tasks(sql, numbers, f'{{"error": "{DependencyFailed.__name__}"%', tx.now)
     return {number: parse_queue(queue).route for number, queue in rows}
 
@@ -428,9 +449,8 @@ def unrecorded_parents(tx: TaskTransaction) -> list[int]:
     """List the parents of the unfinished tasks that `advance` has yet to see."""
     listed = listed_ids(tx.dialect, "task.after_ids")
     sql = (
-        "SELECT (SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value) "
-        f"FROM palm_tasks AS task, {listed} WHERE namespace = ? AND needs_check = 1 AND finished_at IS NULL "
-        "AND after_ids IS NOT NULL"
+        f"SELECT {LISTED_NUMBER} FROM palm_tasks AS task, {listed} WHERE namespace = ? AND needs_check = 1 "
+        "AND finished_at IS NULL AND after_ids IS NOT NULL ORDER BY number"
     )
     return first_column(tx.execute(sql, [tx.namespace]))
 
@@ -438,7 +458,7 @@ def unrecorded_parents(tx: TaskTransaction) -> list[int]:
 def unrecorded_edges(tx: TaskTransaction, numbers: Collection[int]) -> list[tuple[int, int]]:
     """Pair each of the tasks that `advance` has yet to see with each of its parents."""
     sql = (
-        "SELECT task.number, (SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value) "
+        f"SELECT task.number, {LISTED_NUMBER} "
         f"FROM palm_tasks AS task, {listed_ids(tx.dialect, 'task.after_ids')} WHERE task.number {{numbers}}"
     )
     return [(task, parent) for task, parent in tx.for_tasks(sql, numbers) if parent is not None]
@@ -461,7 +481,8 @@ def servers_past_deadline(tx: TaskTransaction) -> Queries[list[str]]:
 
 def expire(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
     """Fail those of the tasks that have not started in time. Returns the tasks to settle."""
-    sql = f"SELECT number, id, is_watched FROM palm_tasks WHERE {CAN_EXPIRE} AND start_by <= ? AND number {{numbers}}"
+    is_late = unindexed(f"{CAN_EXPIRE} AND start_by <= ?")
+    sql = f"SELECT number, id, is_watched FROM palm_tasks WHERE {is_late} AND number {{numbers}}"
     rows = tx.for_tasks(f"{sql} {tx.skip_locked}", numbers, tx.now)
     tx.fail({number: expired_error(id) for number, id, _ in rows})
     return [number for number, _, is_watched in rows if is_watched]

@@ -56,7 +56,8 @@ def mark_half_done(tx: TaskTransaction, where: str, *values: object) -> None:
     was_cancelled = f"state || '' = 'cancelled' OR (finished_at IS NULL AND {Note.SAFE_REPLAY.is_set})"
     lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
     rows = tx.execute(
-        f"SELECT number, id, finished_at FROM palm_tasks WHERE {where} AND ({was_cancelled}) ORDER BY number {lock}",
+        f"SELECT number, id, finished_at FROM palm_tasks WHERE {where} AND ({was_cancelled}) "
+        f"ORDER BY number + 0 {lock}",  # the sum keeps PostgreSQL from walking the primary key
         values,
     )
     replayed = {}

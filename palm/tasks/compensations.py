@@ -66,7 +66,9 @@ def compensated_steps(tx: TaskTransaction, numbers: Collection[int]) -> dict[int
 def compensated_directly(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, str]:
     """Like `compensated_steps`, but only for the compensations that are recorded as these tasks' own children."""
     # A join of the two tables can take quadratic time if a task has many parents or children.
-    children = tx.for_tasks("SELECT task, parent FROM palm_task_parents WHERE parent {numbers}", numbers)
+    children = tx.for_tasks(
+        "SELECT task, parent FROM palm_task_parents WHERE parent {numbers} ORDER BY parent", numbers
+    )
     if not children:
         return {}
     followers = {(task, parent) for task, parent in children}.difference(blocking.dependents(tx, numbers))

@@ -23,7 +23,7 @@ from typing import Collection
 from palm.ports.journal import Row
 from palm.tasks.queries import Queries, query
 from palm.tasks.states import FINAL_STATES
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, listed_ids
+from palm.tasks.transaction import LISTED_NUMBER, MAX_SWEEP_TASKS, TaskTransaction, first_column, listed_ids, unindexed
 
 IS_UNDECIDED = "run_when IS NOT NULL AND finished_at IS NULL"
 
@@ -34,20 +34,22 @@ RUNS_AFTER_ANY_END = (
 )
 """The SQL condition that a task is known to have been enqueued with `when="ended"`."""
 
-_PARENT_NUMBER = (
-    "(SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value "
-    "AND (number < task.number OR state = 'done'))"
+PARENT_NUMBER = (
+    f"(SELECT number FROM palm_tasks WHERE number = {LISTED_NUMBER} AND (number < task.number OR state = 'done'))"
 )
 """The row of the id `listed.value`. A later task with that id counts only if it is done, which rules out a cycle."""
 
-_PARENTS = "FROM palm_task_parents AS edge WHERE edge.task = task.number"
+_PARENTS = "FROM palm_task_parents AS edge WHERE edge.task BETWEEN task.number AND task.number"
 _PARENT_STATE = "(SELECT state FROM palm_tasks WHERE number = edge.parent)"
 _IS_ACTIVE = f"(SELECT state NOT IN {FINAL_STATES} OR holder IS NOT NULL FROM palm_tasks WHERE number = edge.parent)"
-_AWAITED = f"(SELECT parent {_PARENTS} AND {_IS_ACTIVE} ORDER BY parent DESC LIMIT 1)"
+_AWAITED = f"(SELECT parent {_PARENTS} AND {_IS_ACTIVE} ORDER BY edge.task DESC, parent DESC LIMIT 1)"
 _NEEDS_WATCH = f"(SELECT is_watched = 0 AND finished_at IS NULL FROM palm_tasks WHERE number = {_AWAITED})"
 """A parent that has finished needs no mark, because clearing a `holder` always leads to a check."""
 
-_MUST_RUN = f"run_when = 'ended' OR EXISTS (SELECT 1 {_PARENTS} AND {_PARENT_STATE} IN ('failed', 'cancelled'))"
+_MUST_RUN = (
+    f"run_when = 'ended' OR (SELECT 1 {_PARENTS} AND {_PARENT_STATE} IN ('failed', 'cancelled') "
+    "ORDER BY edge.task LIMIT 1) IS NOT NULL"
+)
 
 _LOOK = (
     f"SELECT number, when_ids IS NOT NULL, {_AWAITED}, {_NEEDS_WATCH}, "
@@ -110,7 +112,7 @@ def decide_some(tx: TaskTransaction, first: int) -> Queries[tuple[list[int], int
 def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
     """Replace the `when_ids` of tasks that the transaction has locked. A missing parent counts as failed."""
     parents = (
-        f"SELECT task.number AS task, {_PARENT_NUMBER} AS parent FROM palm_tasks AS task, "
+        f"SELECT task.number AS task, {PARENT_NUMBER} AS parent FROM palm_tasks AS task, "
         f"{listed_ids(tx.dialect, 'task.when_ids')} WHERE task.number {{numbers}}"
     )
     tx.for_tasks(
@@ -131,8 +133,8 @@ def unrecorded_parents(tx: TaskTransaction) -> list[Row]:
     """List the parents that `record_parents` has yet to see: each one's row number, and its child's id and `when`."""
     listed = listed_ids(tx.dialect, "task.when_ids")
     sql = (
-        f"SELECT {_PARENT_NUMBER}, task.id, run_when FROM palm_tasks AS task, {listed} "
-        f"WHERE namespace = ? AND {IS_UNDECIDED} AND when_ids IS NOT NULL"
+        f"SELECT {PARENT_NUMBER}, task.id, run_when FROM palm_tasks AS task, {listed} "
+        f"WHERE namespace = ? AND {IS_UNDECIDED} AND when_ids IS NOT NULL ORDER BY number"
     )
     return tx.execute(sql, [tx.namespace])
 
@@ -146,7 +148,7 @@ def _update(
     tx: TaskTransaction, changes: str, numbers: Collection[int], *values: object, where: str = IS_UNDECIDED
 ) -> list[int]:
     """Change those of the tasks that match and that nobody else has locked, and return them."""
-    sql = f"SELECT number FROM palm_tasks WHERE {where} AND number {{numbers}} {tx.skip_changing}"
+    sql = f"SELECT number FROM palm_tasks WHERE {unindexed(where)} AND number {{numbers}} {tx.skip_changing}"
     locked = first_column(tx.for_tasks(sql, numbers))
     if locked:
         tx.defer_for_tasks(f"UPDATE palm_tasks SET {changes} WHERE number {{numbers}}", locked, *values)

@@ -169,8 +169,8 @@ def faults(table: TaskTable) -> list[Row]:
         f"SELECT server, COUNT(*) - COUNT(*) FILTER (WHERE {IS_PAST_KEEP}), max(finished_at) FROM palm_tasks "
         f"WHERE namespace = ? AND state = 'failed' AND {IS_NOT_APPLICATION_ERROR} GROUP BY 1"
     )
-    [rows] = table.journal.read([(sql, [time.time(), table.namespace])])
-    return list(rows)
+    with table.journal.transaction(read_only=True) as tx:
+        return tx.execute(sql, [time.time(), table.namespace])
 
 
 def servers_with_only_dependents(table: TaskTable, servers: Sequence[str]) -> list[str]:
@@ -184,7 +184,6 @@ def servers_with_only_dependents(table: TaskTable, servers: Sequence[str]) -> li
     with table.journal.transaction(read_only=True) as raw:
         tx = TaskTransaction(raw, table.journal.dialect, table.namespace)
         tx.prefer_indexes()
-        tx.plan_afresh()
         found = raw.execute_batch([(sql, [table.namespace, server, tx.now]) for server in servers])
     return [server for server, others in zip(servers, found, strict=True) if not others]
 

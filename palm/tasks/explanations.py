@@ -29,8 +29,8 @@ MAX_NAMED_HOLDERS = 3
 """How many holders of its key the explanation of a waiting task names."""
 
 _OVERDUE_PARENT = (
-    "SELECT id, holder FROM palm_tasks WHERE number IN (SELECT parent FROM palm_task_parents WHERE task = ?) "
-    "AND finished_at IS NOT NULL AND holder IS NOT NULL LIMIT 1"
+    "SELECT id, holder FROM palm_tasks WHERE number = (SELECT parent FROM palm_task_parents WHERE task = ? AND "
+    "(SELECT finished_at IS NOT NULL AND holder IS NOT NULL FROM palm_tasks WHERE number = parent) LIMIT 1)"
 )
 
 _IDLE_OCCUPANT = (
@@ -204,7 +204,7 @@ def holders(table: TaskTable, key: str | None = None) -> list[Holder]:
             f"(SELECT id FROM palm_dispatchers WHERE exits_at IS NULL) ORDER BY started_at LIMIT {MAX_HOLDERS}"
         )
         queries.append((sql, [table.namespace, *values, *keys]))
-    overdue, in_demand = table.journal.read(queries)
+    overdue, in_demand = table.read_by_index(queries)
     return [
         Holder(
             "" if is_deleted(id) else id,

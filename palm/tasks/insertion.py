@@ -26,15 +26,15 @@ from palm.tasks.notices import work_channel
 from palm.tasks.records import parse_queue
 from palm.tasks.requests import EnqueueOptions, NewTask, Statement
 from palm.tasks.states import IS_PAST_KEEP
-from palm.tasks.transaction import TaskTransaction, listed_ids, number_of
+from palm.tasks.transaction import TaskTransaction, is_among, listed_ids, number_of, unindexed
 from palm.wire.metadata import headers_without_tracing
 
 MAX_HELD_S = 10.0
 """For how long past its due time a task is held again. Overlapping transactions could otherwise hold it forever."""
 
 _NEWEST_UNCLAIMED = (
-    "FROM palm_tasks WHERE namespace = ? AND unique_key = listed.value AND started_at IS NULL AND finished_at IS NULL "
-    "AND attempts = 0 ORDER BY enqueued_at DESC LIMIT 1"
+    "FROM palm_tasks WHERE namespace = ? AND unique_key BETWEEN listed.value AND listed.value AND started_at IS NULL "
+    "AND finished_at IS NULL AND attempts = 0 ORDER BY unique_key DESC, enqueued_at DESC LIMIT 1"
 )
 _IS_STARVING = (
     "task.due_at < ? AND was_locked AND task.number = (SELECT number FROM palm_tasks WHERE namespace = task.namespace "
@@ -47,7 +47,7 @@ _ID_IF_HELD = (
     f"(SELECT number, id, namespace, server, queue, due_at, NOT xmax = 0 AS was_locked {_NEWEST_UNCLAIMED}) AS task"
 )
 
-_ID_IF_STORED = f"SELECT id FROM palm_tasks WHERE namespace = ? AND id = listed.value AND NOT {IS_PAST_KEEP}"
+_ID_IF_STORED = f"SELECT id FROM palm_tasks WHERE number = {number_of('listed.value')} AND NOT {IS_PAST_KEEP}"
 
 
 class TaskIdInUse(BadRequest):
@@ -96,6 +96,8 @@ class Insertion:
         `after=` may be committed at once.
         """
         found: list[Row] = []
+        if self.given_ids or self.can_be_absorbed:
+            TaskTransaction(tx, self._dialect, self._namespace).prefer_indexes()
         if self.can_be_absorbed:
             self._lock(tx)
             found = tx.execute(*self.lookup())
@@ -118,12 +120,7 @@ class Insertion:
 
     def _run_with_check(self, tx: Transaction, statements: Sequence[Statement]) -> None:
         """Look up the ids in the insert's round trip. Coming after it, the query also sees concurrent insertions."""
-        if self._dialect == "postgresql":
-            TaskTransaction(tx, self._dialect, self._namespace).prefer_indexes()
-        batch = [(sql, rows[0]) for sql, rows in statements if len(rows) == 1]
-        for sql, rows in statements:
-            if len(rows) > 1:  # only the deletion of expired tasks, which may come first
-                tx.executemany(sql, rows)
+        batch = [(sql, row) for sql, rows in statements for row in rows]
         # A single task whose id is in use leaves nothing to roll back.
         run = tx.commit_batch if len(self._tasks) == 1 and self._request.after_ids is None else tx.execute_batch
         self.check_ids(run([*batch, self.id_lookup()])[-1])
@@ -239,8 +236,8 @@ def _id_lookup_sql(dialect: Dialect, is_single: bool) -> str:
     select = (
         f"SELECT id, queue, metadata, number > (SELECT MIN(found) FROM ({numbers}) AS enqueuers) AS is_newer "
         "FROM palm_tasks "
-        f"WHERE queue <> ? AND NOT {IS_PAST_KEEP} AND number"
+        f"WHERE {unindexed(f'queue <> ? AND NOT {IS_PAST_KEEP}')} AND number"
     )
     if is_single:
         return f"{select} = {number_of('?')}"
-    return f"{select} IN ({numbers})" if dialect == "sqlite" else f"{select} = ANY(ARRAY({numbers}))"
+    return f"{select} {is_among(dialect, numbers)}"

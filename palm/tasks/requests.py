@@ -28,7 +28,7 @@ from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
 from palm.tasks.records import Queue, queue_for
 from palm.tasks.states import IS_PAST_KEEP
-from palm.tasks.transaction import number_of
+from palm.tasks.transaction import is_among, listed_ids, number_of, unindexed
 from palm.wire.metadata import encode_metadata, headers_without_tracing
 
 KEEP_S = 7 * 86_400.0
@@ -52,12 +52,8 @@ Statement = tuple[str, Sequence[Sequence[Any]]]
 
 MAX_AFTER = 100_000
 
-_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE number = {number_of('?')} AND id || '' = ? AND {IS_PAST_KEEP}"
-"""It compares the id again, because a concurrent deletion may rename the row."""
-_DELETE_ALL_EXPIRED = (
-    "DELETE FROM palm_tasks WHERE number IN (SELECT (SELECT number FROM palm_tasks WHERE namespace = ? "
-    f"AND id = listed.value AND {IS_PAST_KEEP}) FROM json_each(?) AS listed)"
-)
+_IS_EXPIRED = unindexed(f"SUBSTR(id, 1, 1) <> '\t' AND {IS_PAST_KEEP}")
+"""It looks at the id again, because a concurrent deletion may rename the row. See `is_deleted`."""
 
 
 class HasId(Protocol):
@@ -231,9 +227,11 @@ class EnqueueOptions(NamedTuple):
 
 def _delete_expired(dialect: Dialect, namespace: str, ids: list[str], now: float) -> Statement:
     """Return the statement that frees those of the ids whose tasks are past their `keep`."""
-    if dialect == "sqlite" and len(ids) > 1:
-        return _DELETE_ALL_EXPIRED, [(namespace, now, json.dumps(ids, ensure_ascii=False))]
-    return _DELETE_EXPIRED, [(namespace, id, id, id, now) for id in sorted(ids)]  # in one order, to avoid a deadlock
+    delete = f"DELETE FROM palm_tasks WHERE {_IS_EXPIRED} AND number"
+    if len(ids) == 1:
+        return f"{delete} = {number_of('?')}", [(now, namespace, *ids, *ids)]
+    numbers = f"SELECT {number_of('listed.value')} FROM {listed_ids(dialect, '?')}"
+    return f"{delete} {is_among(dialect, numbers)}", [(now, namespace, json.dumps(ids, ensure_ascii=False))]
 
 
 def _may_be_json(payload: bytes) -> bool:
@@ -255,7 +253,7 @@ def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statemen
     if dialect != "postgresql" or len(queue.key) <= 2_000:
         return []
     [id], statements = EnqueueOptions(queue, 0).statements(dialect, namespace, [NewTask("", "", b"")])
-    return [*statements, ("DELETE FROM palm_tasks WHERE namespace = ? AND id = ?", [(namespace, id)])]
+    return [*statements, (f"DELETE FROM palm_tasks WHERE number = {number_of('?')}", [(namespace, id, id)])]
 
 
 @lru_cache(maxsize=64)

@@ -18,7 +18,7 @@ _MAKE_DUE = (
 )
 """A blocked task has only `not_before`, and stays blocked. A snoozed one has both, which must stay equal."""
 
-_IS_DELAYED = "state || '' = 'scheduled' AND COALESCE(due_at, not_before) > ?"
+_IS_DELAYED = "state = 'scheduled' AND COALESCE(due_at, not_before) > ?"
 
 
 def run_now(table: TaskTable, numbers: Sequence[int], where: str = "TRUE") -> int:

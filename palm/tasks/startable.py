@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from palm.ports.journal import Dialect
 from palm.tasks.blocking import SAME_KEY, SPARE_SLOTS, next_blocked
-from palm.tasks.transaction import listed_ids
+from palm.tasks.transaction import LISTED_NUMBER, listed_ids
 
 _HAS_TURN = (
     f"task.number = (SELECT number {SAME_KEY} AND finished_at IS NULL AND is_blocked >= 0 "
@@ -37,7 +37,7 @@ def startable_tasks(dialect: Dialect) -> str:
     """
     # Scalar subqueries make PostgreSQL look up each parent, whatever its statistics say.
     is_unfinished = "(SELECT 1 FROM palm_tasks AS parent WHERE parent.finished_at IS NULL AND {}) = 1"
-    listed = is_unfinished.format("parent.namespace = task.namespace AND parent.id = listed.value")
+    listed = is_unfinished.format(f"parent.number = {LISTED_NUMBER}")
     recorded = is_unfinished.format("parent.number = edge.parent")
     return (
         f"FROM ({_BLOCKED}) AS task WHERE COALESCE(task.not_before, 0) <= ? AND task.run_when IS NULL "

@@ -31,20 +31,29 @@ IS_FINISHED = f"state IN {FINAL_STATES}"
 """The SQL condition for a finished task."""
 
 
+def any_child(parent: str, where: str = "TRUE", table: str = "palm_task_parents") -> str:
+    """Return the SQL for the `task` of an `edge` that has this parent and matches `where`, or NULL if there is none.
+
+    The range and the order keep PostgreSQL from reading the whole primary key, which also has both columns.
+    """
+    edges = f"FROM {table} AS edge WHERE edge.parent BETWEEN {parent} AND {parent}"
+    return f"(SELECT edge.task {edges} AND {where} ORDER BY edge.parent LIMIT 1)"
+
+
 def is_not_needed(is_enqueuer_stored: str = "enqueuer.due_at <> 0") -> str:
     """Return the SQL condition for a task that no other task keeps.
 
     An unfinished task keeps those in its `after=`. A task also keeps its steps (see `palm.tasks.enqueuers`) while it is
     unfinished, or has failed and meets the condition `is_enqueuer_stored`.
     """
-    edges = "NOT EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent ="
     can_be_replayed = f"state <> 'done' AND ({is_enqueuer_stored})"
-    return (
-        f"({edges} palm_tasks.number "
-        "AND (SELECT finished_at FROM palm_tasks AS child WHERE child.number = edge.task) IS NULL) "
-        f"AND {edges} -palm_tasks.number AND edge.task <> palm_tasks.number AND (SELECT finished_at IS NULL "
-        f"OR ({can_be_replayed}) FROM palm_tasks AS enqueuer WHERE enqueuer.number = edge.task)))"
+    is_unfinished = "(SELECT finished_at FROM palm_tasks AS child WHERE child.number = edge.task) IS NULL"
+    may_run_again = (
+        f"edge.task <> palm_tasks.number AND (SELECT finished_at IS NULL OR ({can_be_replayed}) "
+        "FROM palm_tasks AS enqueuer WHERE enqueuer.number = edge.task)"
     )
+    child, enqueuer = any_child("palm_tasks.number", is_unfinished), any_child("-palm_tasks.number", may_run_again)
+    return f"({child} IS NULL AND {enqueuer} IS NULL)"
 
 
 IS_NOT_NEEDED = is_not_needed()

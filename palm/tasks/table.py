@@ -50,7 +50,15 @@ from palm.tasks.resuming import Replay, ReplayOutcome
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.states import IS_FINISHED, IS_NOT_NEEDED, IS_PAST_KEEP, STATES, state_named
 from palm.tasks.stored_tasks import INFO_COLUMNS, StoredRequest, StoredTask, info_of, route_of
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
+from palm.tasks.transaction import (
+    MAX_SWEEP_TASKS,
+    PREFER_INDEXES,
+    TaskTransaction,
+    first_column,
+    number_of,
+    task_transaction,
+    unindexed,
+)
 from palm.wire.metadata import decode_metadata
 
 MAX_SETTLE_ROUNDS = 100
@@ -113,7 +121,7 @@ class TaskTable:
                 return insertion.run(raw)
         with self.transaction() as tx:
             # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
-            [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
+            [(last,)] = tx.execute("SELECT COALESCE((SELECT number FROM palm_tasks ORDER BY number DESC LIMIT 1), 0)")
             ids = insertion.run(tx.raw)
             sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
             wanted = set(ids)
@@ -136,9 +144,9 @@ class TaskTable:
     def read_many(self, ids: Sequence[str]) -> list[StoredTask | None]:
         """Like `read` for each id, usually in one round trip. A missing task is None, which is not confirmed."""
         queries = [self._query_by_id(id, f"number, {_START_BY}, {_STORED_COLUMNS}") for id in ids]
-        found = self.journal.read(queries)
+        found = self.read_by_index(queries)
         if self._expire_overdue([rows[0] for rows in found if rows]):
-            found = self.journal.read(queries)
+            found = self.read_by_index(queries)
         return [_stored_task(rows[0][2:]) if rows else None for rows in found]
 
     def unfinished(self, numbers: Collection[int]) -> dict[int, str]:
@@ -517,7 +525,6 @@ class TaskTable:
         with confirmed_reads(), self.journal.transaction(read_only=True) as raw:
             tx = TaskTransaction(raw, self.journal.dialect, self.namespace)
             tx.prefer_indexes()
-            tx.plan_afresh()
             yield tx
 
     def settle(self, numbers: Collection[int]) -> None:
@@ -530,11 +537,16 @@ class TaskTable:
 
     def look_up(self, id: str, columns: str) -> Row:
         """Like `find`, in a transaction of its own."""
-        [rows] = self.journal.read([self._query_by_id(id, columns)])
+        [rows] = self.read_by_index([self._query_by_id(id, columns)])
         if rows:
             return rows[0]
         with self.journal.transaction(read_only=True) as tx:  # confirms the answer NoSuchTask
             return self.find(tx, id, columns)
+
+    def read_by_index(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        """Like `Journal.read`, for queries that must not read the whole table. See `prefer_indexes`."""
+        settings: list[Statement] = [(PREFER_INDEXES, ())] if self.journal.dialect == "postgresql" else []
+        return self.journal.read([*settings, *queries])[len(settings) :]
 
     def servers(self, tx: Transaction) -> list[str]:
         """List the servers that have tasks. The query costs one database index lookup per server."""
@@ -548,8 +560,8 @@ class TaskTable:
         return rows[0]
 
     def _query_by_id(self, id: str, columns: str) -> Statement:
-        sql = f"SELECT {columns} FROM palm_tasks WHERE namespace = ? AND id = ? AND {_NOT_EXPIRED}"
-        return sql, [self.namespace, id, time.time()]
+        sql = f"SELECT {columns} FROM palm_tasks WHERE number = {number_of('?')} AND {unindexed(_NOT_EXPIRED)}"
+        return sql, [self.namespace, id, id, time.time()]
 
     def no_such_task(self, id: str) -> NoSuchTask:
         return NoSuchTask(

@@ -29,7 +29,7 @@ GO_HOME = "server = COALESCE(first_server, server), first_server = NULL"
 FAIL = f"state = ?, error = ?, finished_at = ?, due_at = ? + keep_s, {GO_HOME}"
 """The SQL assignments that end a task with an error. Run them through `TaskTransaction.end_with_errors`."""
 
-_PREFER_INDEXES = (
+PREFER_INDEXES = (
     "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), "
     "set_config('enable_sort', 'off', true), set_config('jit', 'off', true)"
 )
@@ -84,7 +84,8 @@ class TaskTransaction:
 
     def defer_for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> None:
         """Like `for_tasks`, but through `Transaction.defer`."""
-        self.raw.defer(*self.with_numbers(sql, numbers, *values))
+        if numbers:
+            self.raw.defer(*self.with_numbers(sql, numbers, *values))
 
     def query_tasks(self, sql: str, numbers: Collection[int], *values: object) -> Queries[list[Row]]:
         """Like `for_tasks`, but it can share its round trip."""
@@ -102,8 +103,7 @@ class TaskTransaction:
         return sql.replace("{numbers}", test), [*values, *[listed] * sql.count("{numbers}")]
 
     def is_among(self, query: str) -> str:
-        """Return the test `IN (query)` in a form that PostgreSQL answers with one index lookup for each row of it."""
-        return f"IN ({query})" if self.dialect == "sqlite" else f"= ANY(ARRAY({query}))"
+        return is_among(self.dialect, query)
 
     def first_of_each(
         self, group: Sequence[str], then: Sequence[str], where: str, *values: object
@@ -128,7 +128,7 @@ class TaskTransaction:
         can read every row.
         """
         if self.dialect == "postgresql":
-            self.raw.defer(_PREFER_INDEXES)
+            self.raw.defer(PREFER_INDEXES)
 
     def plan_afresh(self) -> None:
         """Keep PostgreSQL from reusing the plan of a join. One that it made for a small table reads every row."""
@@ -182,7 +182,7 @@ class TaskTransaction:
         self, changes: str, numbers: Collection[int], *values: object, where: str = "TRUE"
     ) -> Queries[list[int]]:
         """Like `update_waiting`, but it can share its round trip."""
-        sql = f"UPDATE palm_tasks SET {changes} WHERE {where} AND number {{numbers}} RETURNING {WAITING}"
+        sql = f"UPDATE palm_tasks SET {changes} WHERE {unindexed(where)} AND number {{numbers}} RETURNING {WAITING}"
         rows = yield from self.query_tasks(sql, numbers, *values)
         self.notify_waiting(rows)
         return first_column(rows)
@@ -244,16 +244,34 @@ def first_column(rows: Sequence[Row]) -> list[int]:
     return [row[0] for row in rows]
 
 
-def number_of(id: str) -> str:
-    """Return the SQL for the row number of the task with this id, which it uses twice, after a namespace parameter.
+def is_among(dialect: Dialect, query: str) -> str:
+    """Return the test `IN (query)` in a form that PostgreSQL answers with one index lookup for each row of it."""
+    return f"IN ({query})" if dialect == "sqlite" else f"= ANY(ARRAY({query}))"
+
+
+def number_of(id: str, namespace: str = "?") -> str:
+    """Return the SQL for the row number of the task with this id, which it uses twice, after the namespace.
 
     The range and the order select the unique index. With an equality, a plan that PostgreSQL has made for a small table
     can read the whole namespace through another index.
     """
-    return f"(SELECT number FROM palm_tasks WHERE namespace = ? AND id BETWEEN {id} AND {id} ORDER BY id LIMIT 1)"
+    in_range = f"namespace = {namespace} AND id BETWEEN {id} AND {id}"
+    return f"(SELECT number FROM palm_tasks AS named WHERE {in_range} ORDER BY id LIMIT 1)"
+
+
+def unindexed(condition: str) -> str:
+    """Return the SQL condition in a form that no index can answer, for a statement that names its rows by number.
+
+    If its statistics show an empty table, PostgreSQL would rather read a whole index than look up several rows.
+    """
+    return f"COALESCE({condition}, FALSE)"
 
 
 def listed_ids(dialect: Dialect, column: str) -> str:
     """Return the SQL table `listed`, whose `value` is each id in a column that holds a JSON list."""
     each = f"json_each({column})" if dialect == "sqlite" else f"json_array_elements_text(CAST({column} AS JSON))"
     return f"{each} AS listed"
+
+
+LISTED_NUMBER = number_of("listed.value", "task.namespace")
+"""The SQL for the row number of an id in `listed_ids`, for a column of the table `task`."""

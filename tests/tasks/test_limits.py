@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from itertools import pairwise
@@ -113,10 +114,20 @@ def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None
             assert tx.execute(ROWS_READ)[0][0] - before < 20
 
 
+@pytest.fixture
+def open_transaction(postgres_server: str) -> Iterator[None]:
+    """A writer in another database, as of a concurrent test. Until it ends, searches read dead index entries too."""
+    with psycopg.connect(f"{postgres_server}/postgres") as other:
+        other.execute("SELECT txid_current()")
+        yield
+
+
+@pytest.mark.usefixtures("open_transaction")
 def test_queueing_snoozed_tasks_reads_few_rows_of_a_backlog(postgres_url: str) -> None:
     with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
         client.enqueue_many("mail.other", [b""] * 2_000)
-        client.enqueue_many("mail.send", [b""] * 4_000)
+        client.enqueue_many("mail.send", [b""] * 2_000, delay=3600)  # ready ones would leave dead entries in the lane
+        client.enqueue_many("mail.send", [b""] * 2_000)
         with journal.transaction() as tx:  # the first half has snoozed, and was due before the second half came
             snoozed = "state = 'scheduled', started_at = 1, due_at = 5000 - number, not_before = 5000 - number"
             tx.execute(f"UPDATE palm_tasks SET {snoozed} WHERE number BETWEEN 2001 AND 4000")

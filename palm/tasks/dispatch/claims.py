@@ -549,6 +549,7 @@ class Claims:
 
     def take_over(self, tx: TaskTransaction) -> list[str]:
         """End the claims of the dispatchers that have been removed, and return the ids of their running tasks."""
+        tx.plan_afresh()
         ids = tx.run(self._count_crashes(tx, PROCESS_DIED, _IS_ORPHAN, *self._server_key))
         mark_half_done(tx, _HAS_LOST_HOLDER, tx.namespace)
         tx.run(self._release(tx, _HAS_LOST_HOLDER, tx.namespace))

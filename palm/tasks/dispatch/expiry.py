@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from palm.ports.journal import Statement
 from palm.tasks.queries import Queries
-from palm.tasks.states import FINAL_STATES, is_not_needed
+from palm.tasks.states import FINAL_STATES, any_child, is_not_needed
 from palm.tasks.transaction import TaskTransaction
 
 MAX_DELETED_TASKS = 500
@@ -24,8 +24,8 @@ _START = -1.0
 """A time before any `due_at`, which is 0 for a task that was deleted by hand."""
 
 _IS_NOT_NEEDED = is_not_needed(
-    "enqueuer.due_at > ? OR EXISTS (SELECT 1 FROM palm_task_parents "
-    "WHERE parent IN (enqueuer.number, -enqueuer.number) AND task <> enqueuer.number)"
+    f"enqueuer.due_at > ? OR {any_child('enqueuer.number')} IS NOT NULL "
+    f"OR {any_child('-enqueuer.number', 'edge.task <> enqueuer.number')} IS NOT NULL"
 )
 """Also frees the steps of a failed task that is past its own `keep`, unless another task may be keeping that one."""
 

@@ -10,11 +10,12 @@ from typing import Collection
 
 from palm.tasks.conditions import IS_UNDECIDED
 from palm.tasks.dispatch.outcomes import Claim, ClaimId
-from palm.tasks.transaction import TaskTransaction
+from palm.tasks.transaction import TaskTransaction, unindexed
 
 _FIRST_WAITING_CHILD = (
-    "SELECT parent, MIN(id) FROM palm_task_parents JOIN palm_tasks ON number = task "
-    f"WHERE {IS_UNDECIDED} AND parent {{numbers}} GROUP BY parent"
+    "SELECT parent, MIN(id) FROM (SELECT parent, (SELECT id FROM palm_tasks WHERE number = task "
+    f"AND {unindexed(IS_UNDECIDED)}) AS id FROM palm_task_parents WHERE parent {{numbers}} ORDER BY parent) "
+    "AS children WHERE id IS NOT NULL GROUP BY parent"
 )
 
 log = logging.getLogger("palm.server")

@@ -114,7 +114,9 @@ class KeyRates:
         if starts and time.monotonic() >= self._cleanup_at:
             self._cleanup_at = time.monotonic() + CLEANUP_INTERVAL_S
             expired = f"SELECT key {_OF_TARGET} AND expires_at < ? ORDER BY expires_at LIMIT {MAX_SWEEP_TASKS}"
-            tx.raw.defer(f"DELETE {_OF_TARGET} AND key {tx.is_among(expired)}", [*of_target, *of_target, tx.now])
+            tx.raw.defer(
+                f"DELETE {_OF_TARGET} AND expires_at < ? AND key {tx.is_among(expired)}", [*of_target, tx.now] * 2
+            )
         for task, at in starts.items():
             tx.raw.defer(_STORE_START, [*of_target, task.key, at, at + 1 / task.rate + KEEP_S])
         for number, due_at in delays.items():

@@ -15,7 +15,7 @@ from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
 from palm.tasks.states import IS_SNOOZED
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, unindexed
 
 BATCH_TASKS = 100
 """How many snoozed tasks of a lane one transaction looks at, unless a claim can take more."""
@@ -77,7 +77,7 @@ class Snoozes:
         )
         numbers = _in_claim_order([number for _, number in sorted(rows)], self._lanes.claim_size(lane))
         # Another dispatcher may have queued one meanwhile, and it may even have snoozed again.
-        is_due = "state || '' = 'scheduled' AND due_at <= ?"
+        is_due = unindexed("state = 'scheduled' AND due_at <= ?")
         sql = f"SELECT number, is_blocked FROM palm_tasks WHERE {is_due} AND number {{numbers}}"
         locked = yield from tx.query_tasks(f"{sql} {tx.skip_changing}", numbers, until)
         self._lanes.use_snooze_turns(lane, len(locked))
