@@ -230,6 +230,22 @@ def spaces_the_calls(reader, code):
     assert reader.gaps == [pytest.approx(2, abs=0.3)] * 3
 
 
+@row("a semaphore in Redis")
+def runs_five_at_once(reader, code):
+    reader.serve("time.sleep(10)", code, instances=7)
+    for task in reader.client.enqueue_many("work.run", [{}] * 6):
+        task.result()
+    assert max(reader.gaps[:4]) < 1 and sum(reader.gaps) >= 10
+
+
+@row("a rate limiter for each tenant's key")
+def spaces_the_tasks_of_each_key(reader, code):
+    reader.serve("pass", code)
+    for task in [reader.enqueue(f"key={key!r}", "work.run", {"label": key}) for key in "aaab"]:
+        task.result()
+    assert sorted(reader.labels[:2]) == ["a", "b"] and reader.gaps[-1] == pytest.approx(0.5, abs=0.1)
+
+
 @row("`acks_late=False`")
 def does_not_run_again_after_a_crash(reader, code):
     reader.serve("time.sleep(5)", code, instances=2)
