@@ -296,8 +296,7 @@ class Connector:
             wait gives the sink fewer and larger writes.
         needs_earlier: Internal: a function that says whether a result must wait for the results of earlier messages.
 
-    The methods of sources and sinks run on their own threads, and may block. After a restart, the position that `read`
-    gets comes from the journal.
+    The methods of sources and sinks run on their own threads, and may block.
     """
 
     linger_s: float = 0.0

@@ -93,8 +93,7 @@ class Task(_Handle):
     def results(self, timeout: float | None = None, *, returns: Any = None) -> list[Any]:
         """Wait until the task has finished, and return all its results.
 
-        Use this method instead of `result` if the task can produce several results, for example because its function is
-        a generator.
+        Use this method instead of `result` if the task can produce several results, as a generator does.
 
         Args:
             timeout: Seconds to wait, as for `result`.
@@ -111,8 +110,7 @@ class Task(_Handle):
 
         No later stage starts. A generator is closed at its next `yield`, and a function with `process=True` is killed.
         Any other function continues. It can poll `self.message.cancelled`, and so can the nested functions that it is
-        waiting for. If it returns without having seen the cancellation, a replay continues after it. Otherwise it may
-        be half done, and its replay is unsafe. The task is listed as failed, but counted separately.
+        waiting for. The task is listed as failed, but counted separately. See docs/tasks.md#cancelling for its replay.
 
         Returns:
             False if the task had already finished.

@@ -44,8 +44,7 @@ class Merge(Connector):
     begin with the source's name and a colon, and `self.message.record.source` has the name too. The hint of a source's
     field types the cells of a CSV file, and says whether a record is text or bytes.
 
-    How the sources interleave is unspecified: a `KeyedServer` sees it, but a `TimedServer` with `time` does not. The
-    job prefers to read the source that holds back the watermark, so that few events wait, and `palm why` names it.
+    How the sources interleave is unspecified: a `KeyedServer` sees it, but a `TimedServer` with `time` does not.
 
     Args:
         **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in

@@ -420,9 +420,8 @@ class Envelope:
         or the function's timeout has passed. A long-running function should poll this property and return early when it
         becomes true. In a function with `batch`, `self.message.cancelled` is true only if no result is needed.
 
-        It also becomes true in a nested call if the function that is waiting for the call is cancelled. If you have
-        read it then, your result may be partial, so that function gets `JobCancelled` instead. Likewise, the stage
-        of a task that has seen it true counts as half done, and only a forced replay runs it again.
+        Reading it as true marks your result as possibly partial: see docs/functions.md#cancellation for nested calls,
+        and docs/tasks.md#cancelling for tasks.
         """
         invocation, is_over = self._work.invocation, self._work.is_over(self._index)
         if invocation is not None and (is_over or invocation.is_requested(self._index)):
@@ -437,8 +436,7 @@ class Envelope:
         A later try of a background task starts with the last value that its stage has stored, so it can serve as a
         checkpoint. If a replay has changed the stage's input, it starts with None.
 
-        A try that reads this is taken to continue from it, so its further calls of `store.increment` count as the ones
-        after that checkpoint. A try that does not read it is taken to start from the top.
+        A try that reads this must continue from it: see docs/tasks.md#progress-and-checkpoints.
         """
         return decode_progress(value_in(self._own_checkpoint() or self._work.resume(self._index)))
 

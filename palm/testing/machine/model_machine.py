@@ -78,7 +78,7 @@ class ModelMachine(PalmMachine):
 
     Clients make overlapping calls while faults hit the server, and their history must be linearizable.
 
-    Stores are durable, and each example is isolated as described under `palm_setup`.
+    Each example is isolated as described under `palm_setup`.
 
     Attributes:
         server: The server class.

@@ -78,8 +78,6 @@ class PalmMachine(RuleBasedStateMachine):
     `hypothesis.stateful.rule`. After every rule, the machine checks that each message sent is accounted for as either
     finished or in flight. At the end, it passes the results to `judge`.
 
-    To give the server a database, fake services or other servers, override `palm_setup`.
-
     Each result and each `ApplicationError` is compared with `expected`. The test also fails if a message raises any
     other exception before the first fault, or if no message of any example has a result.
 
