@@ -90,6 +90,15 @@ def test_other_hosts_are_tried(postgres_url: str, resolver: Resolver, hosts: str
         database_at(at_hosts(postgres_url, hosts)).connect().close()
 
 
+@pytest.mark.parametrize("hosts", ["db", "gone,three"])
+def test_port_can_come_from_a_service_file(postgres_url: str, resolver: Resolver, hosts, tmp_path, monkeypatch) -> None:
+    parts = urlsplit(postgres_url)
+    (tmp_path / "services").write_text(f"[shop]\nport={parts.port}\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    with closing(database_at(f"service=shop user=palm dbname={parts.path[1:]} host={hosts}").connect()) as connection:
+        assert connection._raw.info.port == parts.port
+
+
 def test_addresses_share_the_timeout(postgres_url: str, resolver: Resolver) -> None:
     with journal_timeout(9), closing(database_at(at_hosts(postgres_url, "three")).connect()) as connection:
         assert psycopg.conninfo.conninfo_to_dict(connection._raw.info.dsn)["connect_timeout"] == "3"
