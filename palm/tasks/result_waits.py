@@ -1,7 +1,8 @@
 """`ResultWaits`, through which all of a client's waits for tasks share their reads of the journal.
 
 There is no background thread. A waiter that finds reads due and none in progress makes them for everyone, so a single
-waiter simply reads its own task. The newest waiter polls and is woken for due reads, while the others sleep.
+waiter simply reads its own task. The newest waiter polls and is woken for due reads, while the others sleep. Each
+waiter reads a large result by itself.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from math import inf
 from typing import Any
 
 from palm.errors import JournalError
+from palm.journal.pool import MAX_CONNECTIONS
 from palm.messaging.core import ClientCore
 from palm.messaging.missing_servers import WAIT_WARNING_S
 from palm.messaging.steps import Steps, Value, Wake
@@ -48,6 +50,9 @@ MAX_BATCH_TASKS = 100
 MAX_UNFILTERED_TASKS = 4
 """Up to this many tasks that may have finished are simply read. For more, one query first finds those that have."""
 
+MAX_LARGE_READS = MAX_CONNECTIONS // 2
+"""How many large results are read at once. The other connections are left for writes and shared reads."""
+
 MAX_EXPLANATIONS = 2
 """How many unfinished tasks are explained at once. Each takes several queries, and one of the client's connections."""
 
@@ -65,6 +70,8 @@ class _Waiter:
     wake: Wake
     deadline: float
     serial: int
+    patience_s: float
+    """How long the journal may take to answer the last read."""
     number: int = 0
     """The task's row number, or 0 until it has been read."""
     outcome: StoredTask | Exception | None = None
@@ -93,14 +100,45 @@ class ResultWaits:
         """Whether the last read has failed, so that the next one continues its silence."""
         self._has_listened = False
         self._unsubscribe: Callable[[], object] | None = None
+        self._large_reads = Slots(MAX_LARGE_READS)
         self._explanations = Slots(MAX_EXPLANATIONS)
         self._warners: dict[str, _Waiter] = {}
         """For each server, the one waiter that warns if it has no dispatcher."""
 
-    def wait(self, id: str, timeout_s: float, wake: Wake) -> Steps[StoredTask]:
-        """Return a task once it has finished, or as it is after `timeout_s`. An unavailable journal is retried."""
+    def wait(self, id: str, timeout_s: float, wake: Wake, patience_s: float = 0) -> Steps[StoredTask]:
+        """Return a task once it has finished, or as it is after `timeout_s`. An unavailable journal is retried.
+
+        A read may take at least `patience_s`, even if that outlasts the timeout.
+        """
+        deadline = self._world.now_s() + timeout_s
+        while True:
+            waiter = _Waiter(id, wake, deadline, next(self._serials), max(patience_s, MIN_TIMEOUT_S))
+            stored = yield from self._wait_for_end(waiter)
+            if not stored.lacks_results:
+                return stored
+            try:
+                stored = yield from self._read_alone(waiter)
+                if stored.info.finished_at is not None or self._world.now_s() >= deadline:  # the id may be reused
+                    return stored
+            except JournalError as error:
+                if not _is_passing(error) or self._world.now_s() >= deadline:
+                    raise
+            yield max(MIN_SLEEP_S, min(POLL_INTERVAL_S, deadline - self._world.now_s()))
+
+    def _read_alone(self, waiter: _Waiter) -> Steps[StoredTask]:
+        """Read a task with its large result. A waiter whose time is up does not wait for a turn."""
+        has_slot = yield from self._large_reads.acquire(waiter.wake, lambda: waiter.deadline - self._world.now_s())
+        try:
+            timeout_s = max(waiter.patience_s, waiter.deadline - self._world.now_s())
+            stored: StoredTask = yield from self._call(partial(self._table.read, waiter.id), waiter.wake, timeout_s)
+            return stored
+        finally:
+            if has_slot:
+                self._large_reads.release()
+
+    def _wait_for_end(self, waiter: _Waiter) -> Steps[StoredTask]:
         now = started_at = self._world.now_s()
-        waiter = _Waiter(id, wake, started_at + timeout_s, next(self._serials))
+        wake, timeout_s = waiter.wake, waiter.deadline - now
         is_counted, warn_at = False, inf
         with ExitStack() as stack:
             stack.callback(self._remove, waiter)
@@ -119,7 +157,7 @@ class ResultWaits:
                     warn_at = inf
                     yield from self._warn_if_stranded(stored.info, wake)
                 elif self._becomes_reader(waiter, now):
-                    yield from self._read_for_all(waiter, waiter.deadline - now)
+                    yield from self._read_for_all(waiter, max(waiter.patience_s, waiter.deadline - now))
                 else:
                     yield from self._sleep(waiter, started_at, warn_at if warn_at > now else inf)
                 now = self._world.now_s()
@@ -179,7 +217,7 @@ class ResultWaits:
             until = min(until, waiter.deadline, next_at)
         else:  # the last read is up to another waiter, which may have a longer timeout
             silent_since = max(started_at, self._silent_since)
-            if now >= (until := silent_since + MIN_TIMEOUT_S):
+            if now >= (until := silent_since + waiter.patience_s):
                 self._give_up(waiter, now - silent_since)
                 return
         if not (yield max(until - now, MIN_SLEEP_S)) and until == self._poll_at:

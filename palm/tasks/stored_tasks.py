@@ -21,7 +21,10 @@ from palm.wire.metadata import decode_progress
 
 
 class StoredTask(NamedTuple):
-    """A task as read from the journal, with its row number. `results` is empty unless the task is done."""
+    """A task as read from the journal, with its row number. `results` is empty unless the task is done.
+
+    With `lacks_results`, they were too large to be read together with other tasks.
+    """
 
     number: int
     info: TaskInfo
@@ -29,6 +32,7 @@ class StoredTask(NamedTuple):
     form: StringForm
     dispatcher: str | None
     route: Route
+    lacks_results: bool = False
 
 
 class StoredRequest(NamedTuple):

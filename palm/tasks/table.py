@@ -65,6 +65,11 @@ MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
 
 _STORED_COLUMNS = f"number, result_count, result_form, result, dispatcher, {INFO_COLUMNS}"
+MAX_SHARED_RESULT_BYTES = 32 << 10
+"""The largest result that `read_many` returns, because one task's transfer would hold up all the others."""
+_SHARED_COLUMNS = _STORED_COLUMNS.replace(
+    " result,", f" CASE WHEN length(result) <= {MAX_SHARED_RESULT_BYTES} THEN result END,"
+)
 _START_BY = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END"
 _NOT_EXPIRED = f"NOT {IS_PAST_KEEP}"
 _ON_ROUTE = "(REPLACE(queue, ?, '') <> queue OR name = ?)"
@@ -142,8 +147,10 @@ class TaskTable:
         return _stored_task(self._read(id, _STORED_COLUMNS))
 
     def read_many(self, ids: Sequence[str]) -> list[StoredTask | None]:
-        """Like `read` for each id, usually in one round trip. A missing task is None, which is not confirmed."""
-        queries = [self._query_by_id(id, f"number, {_START_BY}, {_STORED_COLUMNS}") for id in ids]
+        """Like `read` for each id, usually in one round trip. A missing task is None, which is not confirmed.
+        Large results are left out.
+        """
+        queries = [self._query_by_id(id, f"number, {_START_BY}, {_SHARED_COLUMNS}") for id in ids]
         found = self.read_by_index(queries)
         if self._expire_overdue([rows[0] for rows in found if rows]):
             found = self.read_by_index(queries)
@@ -605,8 +612,10 @@ def _delete(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
 
 def _stored_task(row: Row) -> StoredTask:
     number, count, form, result, dispatcher, *rest = row
-    results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-    return StoredTask(number, info_of(rest), results, StringForm(form or StringForm.OTHER), dispatcher, route_of(rest))
+    lacks_results = bool(count) and result is None
+    results = [] if not count or lacks_results else [result] if count == 1 else msgspec.msgpack.decode(result)
+    string_form = StringForm(form or StringForm.OTHER)
+    return StoredTask(number, info_of(rest), results, string_form, dispatcher, route_of(rest), lacks_results)
 
 
 def _stored_states(state: str | None) -> list[str]:

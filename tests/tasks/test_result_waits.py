@@ -19,9 +19,10 @@ import pytest
 from palm import AsyncClient, Client
 from palm.errors import ClientClosed, JobCancelled, JournalError, NoSuchTask, WaitTimeout
 from palm.journal.pool import PooledJournal
+from palm.ports.journal import MIN_TIMEOUT_S
 from palm.tasks import explanations
 from palm.tasks.result_waits import MAX_EXPLANATIONS
-from palm.tasks.table import TaskTable
+from palm.tasks.table import MAX_SHARED_RESULT_BYTES, TaskTable
 from palm.testing import Simulation, simulate
 from tests.gateway.conftest import gateway
 from tests.support.aio import in_loop
@@ -181,6 +182,43 @@ def test_short_wait_times_out_behind_the_blocked_read_of_a_long_one(threads, pos
         migration.rollback()
         task.delete()
         assert isinstance(patient.exception(30), NoSuchTask)
+
+
+def test_transfer_of_a_large_result_holds_up_no_other_wait(threads, journal: str, monkeypatch) -> None:
+    is_reading, may_finish, read = threading.Event(), threading.Event(), TaskTable.read
+
+    def read_slowly(table: TaskTable, id: str):
+        is_reading.set()
+        assert may_finish.wait(60)
+        return read(table, id)
+
+    monkeypatch.setattr(TaskTable, "read", read_slowly)
+    with closing(Client(journal=journal)) as client:
+        results = [b"a" * (MAX_SHARED_RESULT_BYTES + 1), b"a" * MAX_SHARED_RESULT_BYTES]
+        large, small = client.enqueue_many("mail.send", results)
+        with client._core.journal.transaction() as tx:
+            tx.execute("UPDATE palm_tasks SET state = 'done', finished_at = 1, result_count = 1, result = payload")
+            tx.execute("UPDATE palm_tasks SET due_at = ?", [time.time() + 1000])
+        waiting = threads.submit(large.result, 60)
+        try:
+            assert is_reading.wait(30)
+            assert small.result(0) == results[1]
+        finally:
+            may_finish.set()
+        assert waiting.result() == results[0]
+
+
+@in_loop
+async def test_gateway_outlasts_a_stall_of_the_journal(postgres_url: str) -> None:
+    with cluster() as made, closing(Client(journal=postgres_url)) as client:
+        url, task = gateway(made, "--journal", postgres_url).url, client.enqueue("mail.send")
+        async with aiohttp.ClientSession(url) as http:
+            with psycopg.connect(postgres_url) as migration:
+                migration.execute("LOCK TABLE palm_tasks")
+                request = asyncio.ensure_future(http.get(f"/tasks/{task.id}"))
+                await asyncio.wait([request], timeout=MIN_TIMEOUT_S + 1)
+            async with await request as response:
+                assert response.status == 200
 
 
 def test_wait_on_a_stopped_event_loop_holds_up_no_other(tmp_path: Path) -> None:
