@@ -7,7 +7,8 @@ whether that process crashes next.
 
 A task occupies one of its key's slots from when it is unblocked until it has finished and its function has returned.
 The key has as many slots as the lowest `limit` among the occupants and the task whose turn it is. To keep their order,
-tasks are unblocked only once every occupant has been claimed, and several at once only if they share a lane.
+tasks are unblocked only once every occupant has been claimed, and several at once only if they share a lane. Neither
+rule protects a task with `ordered=False`, which later ones may overtake.
 
 A task with `ordered=False` is *parked* during a backoff, a snooze or a delay. It then has `is_blocked = -1` and a due
 time, and is neither an occupant nor next in turn. When it would become ready, the trigger `palm_requeue_parked` blocks
@@ -78,7 +79,7 @@ MAX_PASSED_KEYS = 100
 """Keeps `pass_keys` and the commit within one write of 8 kB, so that a process cannot freeze between them."""
 
 MAX_UNBLOCKED_TASKS = 32
-"""How many tasks of one key are unblocked at once. This bounds the ready tasks that other keys' tasks queue behind."""
+"""How many of a key's unblocked tasks may have yet to start. This bounds those that other keys' tasks queue behind."""
 
 
 def _affected_without_key(tx: TaskTransaction) -> str:
@@ -104,27 +105,31 @@ def next_blocked(number: str, where: str = "TRUE") -> str:
     return f"SELECT number {SAME_KEY} AND finished_at IS NULL AND {is_later} ORDER BY is_blocked, number LIMIT 1"
 
 
+_ROOM_IN_QUEUE = f"{MAX_UNBLOCKED_TASKS} - SUM(is_new)"
+
 SPARE_SLOTS = (
-    "SELECT MIN(slots) - COUNT(*) FROM ("
-    "SELECT CASE WHEN task.key_holder IS NULL THEN COALESCE(task.key_limit, 1) ELSE 0 END AS slots "
-    "UNION ALL SELECT CASE WHEN started_at IS NULL THEN 0 ELSE COALESCE(key_limit, 1) END "
+    f"SELECT CASE WHEN MIN(slots) - COUNT(*) < {_ROOM_IN_QUEUE} THEN MIN(slots) - COUNT(*) ELSE {_ROOM_IN_QUEUE} END "
+    "FROM (SELECT CASE WHEN task.key_holder IS NULL THEN COALESCE(task.key_limit, 1) ELSE 0 END AS slots, 1 AS is_new "
+    "UNION ALL SELECT CASE WHEN started_at IS NULL AND is_unordered = 0 THEN 0 ELSE COALESCE(key_limit, 1) END, "
+    "CASE WHEN started_at IS NULL THEN 1 ELSE 0 END "
     f"{SAME_KEY} AND finished_at IS NULL AND is_blocked = 0 "
-    f"UNION ALL SELECT COALESCE(key_limit, 1) {SAME_KEY} AND key_holder IS NOT NULL "
+    f"UNION ALL SELECT COALESCE(key_limit, 1), 0 {SAME_KEY} AND key_holder IS NOT NULL "
     "AND (finished_at IS NOT NULL OR is_blocked = 1)) AS occupants"
 )
-"""How many of its key's slots are left once `task` has one, or a negative number if it must wait. The three parts are
+"""How many more of its key's tasks may be unblocked with `task`, or a negative number if it must wait. The parts are
 that task, whose own earlier run must have returned, the unblocked tasks, and the functions of tasks that have ended.
 """
 
 _FOLLOWER = (
     f"SELECT (SELECT next.number FROM palm_tasks AS next WHERE next.number = ({next_blocked('task.number')}) "
-    "AND next.queue = task.queue AND next.name = task.name AND next.key_limit >= task.key_limit "
-    "AND next.key_holder IS NULL AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0)) "
+    "AND next.key_limit >= task.key_limit AND next.key_holder IS NULL AND (task.is_unordered = 1 OR ("
+    "next.queue = task.queue AND next.name = task.name AND task.unique_key IS NULL "
+    "AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0)))) "
     "FROM palm_tasks AS task WHERE task.number = turn.number AND task.key_limit IS NOT NULL "
-    f"AND task.unique_key IS NULL AND {_has_no_parents('task')}"
+    f"AND {_has_no_parents('task')}"
 )
-"""The next task with the key of `turn`, if it cannot overtake that one when both are unblocked. A claim can skip a
-Django task because of its name, and a unique task because a transaction holds it.
+"""The next task with the key of `turn`, if that one is unordered or cannot be overtaken when both are unblocked.
+A claim can skip a Django task because of its name, and a unique task because a transaction holds it.
 """
 
 _HAS_ONLY_KEY = (
@@ -215,10 +220,9 @@ def _unblock_sql(tx: TaskTransaction, heads: str, others: str = "") -> str:
     parameters are the current time. The cost does not depend on how many tasks wait for a key.
     """
     in_turn = (
-        "WITH RECURSIVE turn (number, spare_slots, position) AS ("
-        f"SELECT task.number, ({SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number {tx.is_among(heads)} "
-        f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, position + 1 FROM turn "
-        f"WHERE number IS NOT NULL AND spare_slots > 0 AND position < {MAX_UNBLOCKED_TASKS}) "
+        "WITH RECURSIVE turn (number, spare_slots) AS ("
+        f"SELECT task.number, ({SPARE_SLOTS}) FROM palm_tasks AS task WHERE task.number {tx.is_among(heads)} "
+        f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1 FROM turn WHERE number IS NOT NULL AND spare_slots > 0) "
         "SELECT number FROM turn WHERE spare_slots >= 0"
     )
     if others:

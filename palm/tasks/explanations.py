@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 import time
+from contextlib import suppress
 from typing import NamedTuple
 
+from palm.errors import NoSuchTask
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks.async_limit import limit_message
 from palm.tasks.commands import palm_command
@@ -20,6 +22,7 @@ from palm.tasks.records import (
     parse_queue,
 )
 from palm.tasks.states import is_deleted
+from palm.tasks.stored_tasks import INFO_COLUMNS, info_of
 from palm.tasks.table import TaskTable, server_of
 from palm.tasks.transaction import TaskTransaction
 from palm.tasks.workers import functions_at_limit, has_dispatcher, missing_functions
@@ -33,10 +36,17 @@ _OVERDUE_PARENT = (
     "(SELECT finished_at IS NOT NULL AND holder IS NOT NULL FROM palm_tasks WHERE number = parent) LIMIT 1)"
 )
 
-_IDLE_OCCUPANT = (
-    "SELECT id FROM palm_tasks WHERE namespace = ? AND key = ? AND finished_at IS NULL AND is_blocked BETWEEN 0 AND 0 "
-    "AND is_unordered = 0 AND state || '' = 'scheduled' AND due_at > ? AND due_at <> COALESCE(paced_until, 0) "
-    "ORDER BY is_blocked, number LIMIT 1"
+_FIRST_OCCUPANT = (
+    "SELECT {columns} FROM palm_tasks WHERE namespace = ? AND key = ? AND finished_at IS NULL "
+    "AND is_blocked BETWEEN 0 AND 0 AND {where} ORDER BY is_blocked, number LIMIT 1"
+)
+_IDLE_OCCUPANT = _FIRST_OCCUPANT.format(
+    columns="id",
+    where="is_unordered = 0 AND state || '' = 'scheduled' AND due_at > ? AND due_at <> COALESCE(paced_until, 0)",
+)
+_QUEUED_OCCUPANT = _FIRST_OCCUPANT.format(
+    columns=f"queue, resume_stage, is_split, {INFO_COLUMNS}",
+    where="(state || '' = 'ready' OR (state || '' = 'scheduled' AND due_at = paced_until))",
 )
 
 
@@ -135,11 +145,24 @@ def _why_without_slot(table: TaskTable, info: TaskInfo, key: str) -> str:
     with table.reading() as tx:
         [is_unordered] = table.find(tx.raw, info.id, "is_unordered")
         idle = tx.execute(_IDLE_OCCUPANT, [table.namespace, key, tx.now])
-    turn = f"it is waiting for {'a free slot of' if is_unordered else 'an earlier task with'} {key_text(key)}"
+        queued = tx.execute(_QUEUED_OCCUPANT, [table.namespace, key])
+    awaited = "a free slot of" if is_unordered and not queued else "an earlier task with"
+    turn = f"it is waiting for {awaited} {key_text(key)}"
     if info.limit is not None:
         turn += f", which has a limit of {info.limit:,}"
     hint = "task {!r} keeps its slot during a retry, snooze or delay, which ordered=False would prevent"
-    return "; ".join([turn, *map(str, holders(table, key)[:MAX_NAMED_HOLDERS]), *(hint.format(id) for (id,) in idle)])
+    causes = [_why_ahead(table, info_of(row[3:]), Lane(*row[:3])) for row in queued]
+    causes += map(str, holders(table, key)[:MAX_NAMED_HOLDERS])
+    return "; ".join([turn, *causes, *(hint.format(id) for (id,) in idle)])
+
+
+def _why_ahead(table: TaskTable, earlier: TaskInfo, lane: Lane) -> str:
+    """Explain why a task that has a slot of its key is not running."""
+    reason = _why_unclaimed(table, earlier, lane)
+    if earlier.due_at is not None:
+        with suppress(NoSuchTask):  # it may have been deleted meanwhile
+            reason = _why_paced(table, earlier)
+    return f"task {earlier.id!r} is ahead of it: {reason or _unclaimed_message(lane.target.server)}"
 
 
 def _why_unclaimed(table: TaskTable, info: TaskInfo, lane: Lane) -> str:

@@ -411,6 +411,8 @@ class PlainTable:
         if not self._has_slot(task):
             return False
         unclaimed = [other for other in self._unblocked_with(task.key) if not other.has_used_turn]
+        # The journal unblocks several tasks at once only if their limits do not fall.
+        unclaimed = [other for other in unclaimed if other.is_ordered or (other.limit or 1) > (task.limit or 1)]
         if any(other.started_at is None and _could_overtake(task, other, self.now) for other in unclaimed):
             reach("a task waits so as not to overtake")
             return False
