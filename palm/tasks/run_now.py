@@ -19,6 +19,7 @@ _MAKE_DUE = (
 """A blocked task has only `not_before`, and stays blocked. A snoozed one has both, which must stay equal."""
 
 _IS_DELAYED = "state = 'scheduled' AND COALESCE(due_at, not_before) > ?"
+_AWAITS_RETRY_OR_RATE = f"(({HAS_FAILED_TRY}) OR paced_until = due_at)"
 
 
 def run_now(table: TaskTable, numbers: Sequence[int], where: str = "TRUE") -> int:
@@ -33,7 +34,7 @@ def run_now(table: TaskTable, numbers: Sequence[int], where: str = "TRUE") -> in
 def run_retries_now(
     table: TaskTable, server: str | None, function: str, incident: Incident | None, *, key: str | None = None
 ) -> int:
-    """Make the tasks due that await a retry after an error and match, and return how many there were.
+    """Make the tasks due that match and await a retry after an error, or their rate. Returns how many there were.
 
     `server` is the first of a task's route, or the one under which it is counted. `function` and `incident` apply to
     its last try.
@@ -42,12 +43,12 @@ def run_retries_now(
         where, values = table.condition(tx, ["scheduled"], None, function, key)
         if server:
             where, values = f"{where} AND ? IN (server, first_server)", [*values, server]
-        sql = f"SELECT number FROM palm_tasks WHERE {where} AND due_at > ? AND {HAS_FAILED_TRY}"
+        sql = f"SELECT number FROM palm_tasks WHERE {where} AND due_at > ? AND {_AWAITS_RETRY_OR_RATE}"
         numbers = sorted(first_column(tx.execute(sql, [*values, time.time()])))
     numbers = list(table.at_function(numbers, function))
     if incident is not None:
         numbers = list(_of_incident(table, numbers, incident))
-    return run_now(table, numbers, HAS_FAILED_TRY)
+    return run_now(table, numbers, _AWAITS_RETRY_OR_RATE)
 
 
 def _of_incident(table: TaskTable, numbers: Sequence[int], incident: Incident) -> Iterator[int]:

@@ -10,6 +10,8 @@ import pytest
 
 import palm
 from palm.tasks import explanations
+from palm.tasks.dispatch import key_rates
+from palm.tasks.run_now import run_retries_now
 from palm.testing import Simulation, simulate
 from tests.tasks.steps import SPANS, Span, now, on_table
 
@@ -80,3 +82,53 @@ def test_unordered_key_with_a_high_limit_does_not_fill_the_queue(sim: Simulation
     client.enqueue_many("api.limited", [{"key": "big", "seconds": 0.2}] * 400, **UNORDERED | {"limit": 400})
     sim.run(3)
     client.enqueue("api.limited", {"key": "small"}, key="small", limit=2).result(timeout=2)
+
+
+def test_cancelled_tasks_leave_no_gap(sim: Simulation) -> None:
+    _, *cancelled, last = sim.client().enqueue_many("api.paced", [{"key": "a"}] * 8, key="a", limit=10)
+    sim.run(20)
+    for task in cancelled:
+        task.cancel()
+    last.result(timeout=45)
+    assert SPANS[1].start - SPANS[0].start == pytest.approx(60, abs=0.1)
+
+
+@pytest.mark.parametrize("key_rate", ["10/s", None])
+def test_waiting_tasks_get_the_rate_of_a_deploy(key_rate: str | None) -> None:
+    class Deployed(palm.RegisteredServer):
+        @palm.rpc(key_rate=key_rate)
+        def paced(self, key: str) -> None:
+            SPANS.append(Span(key, now(), now()))
+
+    with Simulation(seed=1) as sim:
+        [old] = sim.serve(Api)
+        sim.client().enqueue_many("api.paced", [{"key": key} for key in "abcdef"], key="a", limit=4)
+        sim.run(2)
+        sim.drain(old.name)
+        sim.run(3)
+        sim.serve(Deployed, name="api")
+        sim.run(7)
+    assert [span.id for span in SPANS] == [*"abcdef"]
+
+
+def test_large_backlog_is_compared_again_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_rates, "MAX_RECHECKS_PER_S", 5)
+    with simulate(Api, name="api", seed=1) as sim:
+        for key in range(10):
+            sim.client().enqueue_many("api.paced", [{"key": "a"}] * 21, key=key, limit=21, key_rate="1/h")
+        sim.run(3)
+        statements: list[str] = []
+        sim.journal._data.set_trace_callback(statements.append)
+        sim.run(20)
+    delays = {text for text in statements if "SET state = 'scheduled'" in text and "paced_until" in text}
+    assert 50 < len(delays) <= 5 * 20 and len(SPANS) == 10
+
+
+def test_run_now_compares_waiting_tasks_with_their_rate_again(sim: Simulation) -> None:
+    client = sim.client()
+    for key in "ab":
+        client.enqueue_many("api.paced", [{"key": key}] * 3, key=key, limit=4)
+    sim.run(1)
+    assert on_table(client, lambda table: run_retries_now(table, None, "", None, key="a")) == 2
+    sim.run(30)
+    assert starts_by_key() == {"a": 1, "b": 1}

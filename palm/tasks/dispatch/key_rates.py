@@ -2,7 +2,7 @@
 
 The table `palm_key_rates` has each key's last start. A claim compares the lane's first tasks with it, and delays those
 that are early, so that other keys' tasks pass them. A delayed task has no reservation, and is compared again when it is
-due. Cancelling it therefore leaves no gap.
+due. A long delay is cut short for that, so that a new rate or the cancellation of earlier tasks soon takes effect.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import time
 from collections import defaultdict, deque
-from math import inf
+from math import floor, inf
 from typing import NamedTuple, Sequence
 
 from palm.core.route import Stage
@@ -32,6 +32,12 @@ CATCH_UP_S = 0.1
 
 MAX_STRICT_RATE = 10.0
 """Up to this many starts a second, no start catches up."""
+
+RECHECK_S = 5.0
+"""How long a task is delayed at most before it is compared again, unless `MAX_RECHECKS_PER_S` requires more."""
+
+MAX_RECHECKS_PER_S = 50
+"""How many tasks of a function one dispatcher wakes early. This bounds the cost of a large backlog."""
 
 KEEP_S = 3_600.0
 """How long a start is remembered after its interval has passed, in case the key's next task has a lower rate."""
@@ -71,6 +77,8 @@ class KeyRates:
         self._default_rate = default_rate
         self._claims = claims
         self._cleanup_at = -inf
+        self._recheck_at = -inf
+        """The time up to which `MAX_RECHECKS_PER_S` is used up."""
 
     def claim(
         self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str, *values: object
@@ -90,6 +98,7 @@ class KeyRates:
             )
         now = time.time()  # the transaction may have waited since `tx.now`
         starts, delays = _pace(tasks, count, last_starts, first_delayed, now)
+        delays = {number: self._wake_at(due_at, now) for number, due_at in delays.items()}
         starting = [_Task._make(task) for task in within_window(list(starts))]
         self._store(tx, {task: starts[task] for task in starting if task.rate}, delays)
         claims: list[Claim] = []
@@ -97,6 +106,14 @@ class KeyRates:
             claims = yield from self._claims.claim_locked(tx, lane, [task.number for task in starting])
         has_more = len(tasks) == limit or len(starting) + len(delays) < len(tasks)
         return PacedClaims(claims, min((task.number for task in tasks), default=first), has_more)
+
+    def _wake_at(self, due_at: float, now: float) -> float:
+        """Return when to compare a task again that may start at `due_at`."""
+        recheck_at = max(self._recheck_at, now + RECHECK_S)
+        if due_at <= recheck_at:
+            return due_at
+        self._recheck_at = recheck_at + 1 / MAX_RECHECKS_PER_S
+        return float(floor(recheck_at))  # the tasks of one second share a transaction
 
     def _last_starts(self, tx: TaskTransaction, keys: str) -> Queries[dict[str, float]]:
         """Return the last start of each key that has one. `keys` is a JSON list."""
