@@ -101,8 +101,9 @@ class ResultDecoder:
         try:
             return self.decode(None if is_reduced else sequence, result, stage), True
         except MessageFailed as error:
-            drop_tracebacks([error])
-            return error, False
+            failure = error
+        drop_tracebacks([failure])
+        return failure, False
 
 
 def encoded_payload(value: object, limit_bytes: int, description: str, form: StringForm = StringForm.OTHER) -> bytes:

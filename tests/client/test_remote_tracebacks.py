@@ -12,6 +12,7 @@ import weakref
 import pytest
 
 import palm
+from palm.testing import simulate
 
 SOURCE_LINE = 'return {}["shelf"]'
 
@@ -109,3 +110,19 @@ def test_error_is_freed_without_the_garbage_collector():
         assert error() is None
     finally:
         gc.enable()
+
+
+class Words(palm.RegisteredServer):
+    def word(self, number: int) -> str:
+        return "seven"
+
+
+@pytest.mark.parametrize("errors", ["yield", "skip"])
+def test_undecodable_result_leaves_the_traceback_of_the_callers_own_exception(errors) -> None:
+    with simulate(Words, name="words", seed=1) as sim:
+        client = sim.client()
+        try:
+            raise ConnectionError("the primary is down")
+        except ConnectionError as own:
+            list(client.submit(client.job([1], "words.word", returns=int, errors=errors)))
+            assert own.__traceback__ is not None

@@ -41,8 +41,10 @@ def decode_outcome(outcome: Outcome, decoder: ResultDecoder, stage: object) -> O
     try:
         outcome.results = [decoder.decode(outcome.sequence, result, stage) for result in outcome.results]
     except MessageFailed as error:
-        drop_tracebacks([error])
         outcome.results, outcome.error = [], error
+    else:
+        return outcome
+    drop_tracebacks([outcome.error])
     return outcome
 
 
