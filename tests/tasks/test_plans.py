@@ -30,12 +30,14 @@ import asyncio, sys
 from pathlib import Path
 import palm
 from palm.journal import pipeline, replication
+from palm.tasks.dispatch import key_rates
 
 sys.path.append({root!r})
 from tests.tasks import plans
 
 replication.CancelledWait.on_notice = plans.recorder(Path({log!r}))
 pipeline.PREPARE_AFTER_USES = 0
+key_rates.LOOKAHEAD_TASKS = 0  # as if a backlog filled it
 
 class Work(palm.RegisteredServer):
     def plain(self, number: int) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 
@@ -27,6 +28,10 @@ class Api(palm.RegisteredServer):
 
     @palm.rpc(limit=5)
     async def limited(self, key: str, seconds: float = 0) -> None:
+        await self.free(key, seconds)
+
+    @palm.rpc(limit=5, key_rate="2/s")
+    async def both(self, key: str, seconds: float = 0) -> None:
         await self.free(key, seconds)
 
     @palm.rpc(key_rate="1/min")
@@ -132,3 +137,28 @@ def test_run_now_compares_waiting_tasks_with_their_rate_again(sim: Simulation) -
     assert on_table(client, lambda table: run_retries_now(table, None, "", None, key="a")) == 2
     sim.run(30)
     assert starts_by_key() == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize(("big_keys", "ordered"), [(1, False), (1, True), (3, False), (8, False)])
+def test_keys_with_high_limits_leave_small_ones_their_rate(sim: Simulation, big_keys: int, ordered: bool) -> None:
+    client, options = sim.client(), {"limit": 100, "key_rate": "100/s", "ordered": ordered}
+    for key in range(big_keys):
+        client.enqueue_many("api.both", [{"key": "big", "seconds": 0.2}] * 160, key=key, **options)
+    sim.run(1)
+    SPANS.clear()
+    for key in "ab":
+        client.enqueue_many("api.both", [{"key": key, "seconds": 0.2}] * 20, key=key, limit=4, ordered=ordered)
+    sim.run(5)
+    starts = starts_by_key()
+    assert 8 <= starts["a"] <= 10 and 8 <= starts["b"] <= 10 and starts.total() > 110, starts
+
+
+@pytest.mark.parametrize("rate", [10, 11])
+def test_only_a_rate_above_ten_makes_up_for_slow_claims(sim: Simulation, rate: int) -> None:
+    sim.journal.round_trip_ns = 3_000_000
+    sim.client().enqueue_many("api.paced", [{"key": "a"}] * 41, key="a", limit=4, key_rate=f"{rate}/s")[-1].result()
+    gaps = [later.start - earlier.start for earlier, later in pairwise(SPANS)]
+    if rate > 10:
+        assert sum(gaps) == pytest.approx(40 / rate, abs=0.1)
+    else:
+        assert min(gaps) > 1 / rate - 0.005 and 40 / rate < sum(gaps) < 1.3 * 40 / rate

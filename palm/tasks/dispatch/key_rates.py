@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from math import floor, inf
 from typing import NamedTuple, Sequence
 
 from palm.core.route import Stage
-from palm.tasks.dispatch.claims import SIZE, Claims, within_window
+from palm.ports.journal import Row
+from palm.tasks.dispatch.claims import HAS_LIMIT, SIZE, Claims, within_window
 from palm.tasks.dispatch.outcomes import Claim
 from palm.tasks.notices import DUE
 from palm.tasks.queries import Queries, query, together
@@ -26,6 +27,9 @@ LOOKAHEAD_TASKS = 100
 """How many tasks a claim examines beyond those that it has room for. The early tasks of a key are then delayed
 together, each to a time of its own, and do not all wake up for every start.
 """
+
+MIN_EXAMINED_KEYS = 30
+"""If fewer keys fill the lookahead, a claim also examines the first task of this many, so that all get their turn."""
 
 CATCH_UP_S = 0.1
 """How much lost time a key makes up for. Otherwise each claim would start only one of its tasks, whatever the rate."""
@@ -45,6 +49,13 @@ KEEP_S = 3_600.0
 CLEANUP_INTERVAL_S = 1.0
 
 _OF_TARGET = "FROM palm_key_rates WHERE namespace = ? AND target = ?"
+_TO_EXAMINE = f"number, {SIZE}, key, key_rate, paced_until = due_at, COALESCE(due_at, enqueued_at)"
+# The ranges and concatenations leave the database only the index by key.
+_IS_FIRST_OF_KEY = (
+    "number + 0 = (SELECT number FROM palm_tasks AS own WHERE namespace = palm_tasks.namespace "
+    "AND key = palm_tasks.key AND finished_at IS NULL AND is_blocked BETWEEN 0 AND 0 AND state || '' = 'ready' "
+    "AND queue || '' = palm_tasks.queue AND resume_stage = palm_tasks.resume_stage ORDER BY is_blocked, number LIMIT 1)"
+)
 _STORE_START = (
     "INSERT INTO palm_key_rates (namespace, target, key, started_at, expires_at) VALUES (?, ?, ?, ?, ?) ON CONFLICT "
     "(namespace, target, key) DO UPDATE SET started_at = excluded.started_at, expires_at = excluded.expires_at"
@@ -59,6 +70,7 @@ class _Task(NamedTuple):
     key: str
     rate: float
     has_waited: bool
+    ready_at: float
 
 
 class PacedClaims(NamedTuple):
@@ -84,11 +96,11 @@ class KeyRates:
         self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str, *values: object
     ) -> Queries[PacedClaims]:
         """Claim up to `count` tasks that match `where` and are not early. The caller has locked the function."""
-        columns, limit = f"number, {SIZE}, key, key_rate, paced_until = due_at", count + LOOKAHEAD_TASKS
-        rows = yield from self._claims.select_next(tx, columns, lane, first, limit, where, *values)
+        limit = count + LOOKAHEAD_TASKS
+        rows = yield from self._select(tx, lane, first, limit, where, *values)
         tasks = [
-            _Task(number, size, key or "", (rate or self._default_rate) if is_users_key(key) else 0, bool(has_waited))
-            for number, size, key, rate, has_waited in rows
+            _Task(number, size, key or "", (rate or self._default_rate) if is_users_key(key) else 0, bool(waited), at)
+            for number, size, key, rate, waited, at in rows
         ]
         last_starts, first_delayed = {}, {}
         if keys := sorted({task.key for task in tasks if task.rate}):
@@ -97,15 +109,31 @@ class KeyRates:
                 self._last_starts(tx, listed), _first_delayed(tx, lane, listed)
             )
         now = time.time()  # the transaction may have waited since `tx.now`
-        starts, delays = _pace(tasks, count, last_starts, first_delayed, now)
+        starts, delays = _pace(_in_turns(tasks, last_starts), count, last_starts, first_delayed, now)
         delays = {number: self._wake_at(due_at, now) for number, due_at in delays.items()}
         starting = [_Task._make(task) for task in within_window(list(starts))]
         self._store(tx, {task: starts[task] for task in starting if task.rate}, delays)
         claims: list[Claim] = []
         if starting:
             claims = yield from self._claims.claim_locked(tx, lane, [task.number for task in starting])
-        has_more = len(tasks) == limit or len(starting) + len(delays) < len(tasks)
+        has_more = len(tasks) >= limit or len(starting) + len(delays) < len(tasks)
         return PacedClaims(claims, min((task.number for task in tasks), default=first), has_more)
+
+    def _select(
+        self, tx: TaskTransaction, lane: Lane, first: int, limit: int, where: str, *values: object
+    ) -> Queries[list[Row]]:
+        """Lock the lane's next `limit` tasks, and the first tasks of other keys if a few keys have crowded them out."""
+        rows = yield from self._claims.select_next(tx, _TO_EXAMINE, lane, first, limit, where, *values)
+        keys = {key for _, _, key, *_ in rows}
+        if len(rows) < limit or len(keys) >= MIN_EXAMINED_KEYS or lane not in self._claims.plain_turn_at:
+            return rows
+        is_first = f"{where} AND {HAS_LIMIT} AND {_IS_FIRST_OF_KEY}"
+        [firsts] = yield [
+            self._claims.select_ready(
+                tx, _TO_EXAMINE, lane, first, MIN_EXAMINED_KEYS, is_first, *values, lane.key, by_turn=True
+            )
+        ]
+        return [*rows, *(row for row in firsts if row[2] not in keys)]
 
     def _wake_at(self, due_at: float, now: float) -> float:
         """Return when to compare a task again that may start at `due_at`."""
@@ -155,6 +183,21 @@ def _first_delayed(tx: TaskTransaction, lane: Lane, keys: str) -> Queries[dict[s
     sql = f"SELECT key, number, due_at FROM palm_tasks WHERE number {tx.is_among(numbers)}"
     rows = yield from query(sql, [tx.namespace, lane.key, lane.stage, keys])
     return {key: (number, due_at) for key, number, due_at in rows}
+
+
+def _in_turns(tasks: Sequence[_Task], last_starts: dict[str, float]) -> list[_Task]:
+    """Reorder the tasks that have a rate so that their keys take turns. The other tasks keep their positions.
+
+    A task that its rate has delayed rejoins the back of the queue. If it had to wait there for all the ready tasks of a
+    key with a high `limit`, its own key would fall below its rate. Its interval therefore counts as time in the queue.
+    """
+    seen, turns = Counter[str](), dict[_Task, tuple[int, float]]()
+    for task in tasks:
+        if task.rate:
+            seen[task.key] += 1
+            turns[task] = seen[task.key], max(task.ready_at - 1 / task.rate, last_starts.get(task.key, -inf))
+    paced = iter(sorted(turns, key=turns.__getitem__))
+    return [next(paced) if task.rate else task for task in tasks]
 
 
 def _pace(
