@@ -136,6 +136,27 @@ def test_locked_table_does_not_delay_the_exit(served: Served, postgres_url: str,
         assert draining.gateway.wait(20) == 0
 
 
+def test_gateway_saves_its_dead_letters_before_it_exits(served: Served, tmp_path) -> None:
+    saved = tmp_path / "saved"
+    program = f"""
+import pathlib, threading, palm.cli.main as cli, palm.cli.gateway as gateway
+from palm.messaging.dead_letters.file_store import _WRITER
+
+is_exiting, exit = threading.Event(), gateway._exit_without_joining_threads
+gateway._exit_without_joining_threads = lambda: (threading.Timer(0.5, is_exiting.set).start(), exit())
+_WRITER.add(lambda: is_exiting.wait() and pathlib.Path({str(saved)!r}).touch())
+cli.main()
+"""
+    command = [sys.executable, "-c", program, "gateway", "--port", "0", "--etcd", served.cluster.endpoint]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert b"serves at" in process.stdout.readline()
+            process.terminate()
+            assert process.wait(20) == 0 and saved.exists()
+        finally:
+            process.kill()
+
+
 def test_hanging_last_step_ends_with_the_drain_time(served: Served) -> None:
     """An exporter of spans flushes in such a step."""
     hang = "import atexit, time, palm.cli.main as cli; atexit.register(time.sleep, 600); cli.main()"

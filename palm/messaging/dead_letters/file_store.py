@@ -128,6 +128,11 @@ class _Writer:
 _WRITER = _Writer()
 
 
+def finish_writes() -> None:
+    """Wait for the letters that are being saved, in a process that will exit without joining its threads."""
+    _WRITER.wait()
+
+
 def default_folder() -> str:
     """Return PALM_DLQ if it is set, and otherwise `palm` in the user's state directory."""
     state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
