@@ -17,10 +17,9 @@ from palm.journal import named_pipes, replication
 from palm.journal.old_tasks import upgrade_tasks
 from palm.journal.placeholders import with_percent_placeholders
 from palm.journal.schema import MIGRATIONS
-from palm.journal.subscriptions import channel_id
 from palm.journal.upgrade import upgrade
 from palm.journal.urls import database_at
-from palm.ports.journal import Dialect, Row, Statement, Transaction, confirming
+from palm.ports.journal import Dialect, Row, Statement, Transaction, channel_id, confirming
 
 VENDORS = ("postgresql", "sqlite")
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from palm.errors import JournalError
 from palm.journal.connection_limits import Login
-from palm.journal.subscriptions import channel_id
+from palm.ports.journal import channel_id
 
 PIPE_BYTES = 1 << 20
 """The maximum number of bytes to read from the pipe in one call. This size exceeds the capacity of a pipe, so that a

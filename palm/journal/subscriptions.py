@@ -5,12 +5,11 @@ Subscribers also poll, so a listener only saves time. At the database's connecti
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import selectors
 import threading
-from functools import lru_cache, partial
+from functools import partial
 from random import SystemRandom
 from typing import Callable, Protocol
 
@@ -49,12 +48,6 @@ class Listener(Protocol):
         """Return the notifications that have arrived. If there are none, check that more can still arrive."""
 
     def close(self) -> None: ...
-
-
-@lru_cache(maxsize=256)
-def channel_id(channel: str) -> str:
-    """Return a name for the channel that is valid as a file name and as a PostgreSQL identifier."""
-    return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"
 
 
 def listener_may_share_limit(url: str, refusal: str) -> bool:

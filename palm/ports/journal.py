@@ -7,8 +7,10 @@ loop.
 
 from __future__ import annotations
 
+import hashlib
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Protocol, Sequence
 
 from palm.errors import JournalError, PalmError
@@ -39,6 +41,12 @@ MIN_TIMEOUT_S = 2.0
 """The lowest limit, which is libpq's for connecting. A healthy database can need a good part of it under load."""
 
 _CONFIRMS_READS: ContextVar[bool] = ContextVar("journal_confirms_reads", default=False)
+
+
+@lru_cache(maxsize=256)
+def channel_id(channel: str) -> str:
+    """Return a name for the channel that is valid as a file name and as a PostgreSQL identifier."""
+    return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"
 
 
 @contextmanager

@@ -20,8 +20,7 @@ from typing import Any, Sequence
 from zlib import crc32
 
 from palm.errors import BadRequest
-from palm.journal.subscriptions import channel_id
-from palm.ports.journal import Dialect, Row, Transaction
+from palm.ports.journal import Dialect, Row, Transaction, channel_id
 from palm.tasks.notices import work_channel
 from palm.tasks.records import parse_queue
 from palm.tasks.requests import EnqueueOptions, NewTask, Statement

@@ -16,12 +16,11 @@ import msgspec
 
 from palm.core.route import RouteText
 from palm.errors import BadRequest
-from palm.journal.subscriptions import channel_id
 from palm.messaging.options import check_priority, check_trace
 from palm.messaging.payloads import encoded_payload
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Dialect
+from palm.ports.journal import Dialect, channel_id
 from palm.runtime.user_code.declarations.options import MAX_LIMIT, per_second
 from palm.tasks.enqueuers import Enqueuers, current_enqueuers
 from palm.tasks.names import is_django_route, task_name

@@ -19,11 +19,10 @@ from palm.cli.main import main
 from palm.errors import BadRequest
 from palm.journal import pool
 from palm.journal.schema import MIGRATIONS
-from palm.journal.subscriptions import channel_id
 from palm.journal.urls import database_at, open_journal
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
-from palm.ports.journal import journal_timeout
+from palm.ports.journal import channel_id, journal_timeout
 from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.cluster import wait_until

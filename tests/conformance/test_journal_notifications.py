@@ -9,9 +9,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from palm.journal.subscriptions import channel_id
 from palm.journal.urls import open_journal
-from palm.ports.journal import Journal
+from palm.ports.journal import Journal, channel_id
 from palm.sim.world import World
 
 

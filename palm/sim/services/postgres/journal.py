@@ -6,7 +6,7 @@ import re
 from contextlib import closing, contextmanager
 
 from palm.journal.pool import PooledJournal
-from palm.journal.subscriptions import channel_id
+from palm.ports.journal import channel_id
 from palm.sim.database_journal import DatabaseJournal
 from palm.sim.journal import SimJournal
 from palm.sim.kernel import Trace
