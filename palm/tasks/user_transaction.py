@@ -46,6 +46,7 @@ def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     connection = prepared.connection
     if _is_of_sqlalchemy(connection) and not iscoroutinefunction(connection.commit):
         if _is_session(connection):
+            _check_engine(connection)
             connection = connection.connection()
         return _enqueue_with_sqlalchemy(connection, operations, prepared)
     with _cursor(connection, "__enter__", _BLOCKING) as cursor:
@@ -56,6 +57,7 @@ async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[
     connection = prepared.connection
     if _is_of_sqlalchemy(connection) and iscoroutinefunction(connection.commit):
         if _is_session(connection):
+            _check_engine(connection)
             connection = await connection.connection()
         return list(await connection.run_sync(_enqueue_with_sqlalchemy, operations, prepared))
     ids: list[str] = []
@@ -96,6 +98,19 @@ def _is_of_sqlalchemy(connection: Any) -> bool:
 def _is_session(connection: Any) -> bool:
     """A scoped session is not a `Session`, but has its methods."""
     return hasattr(connection, "get_bind")
+
+
+def _check_engine(session: Any) -> None:
+    """Refuse a session that has no engine of its own, such as one with only `binds`."""
+    try:
+        session.get_bind()
+    except Exception as error:  # SQLAlchemy is not imported, so its error is known only by name
+        if type(error).__name__ != "UnboundExecutionError":
+            raise
+        raise BadRequest(
+            "connection is a session with no default engine; pass its connection to the journal's database instead: "
+            'session.connection(bind_arguments={"mapper": Model}), for any model in that database'
+        ) from error
 
 
 def _cursor(connection: Any, method: str, expected: str) -> Any:

@@ -179,6 +179,28 @@ def test_session_in_autocommit_mode_adds_the_task_at_once(postgres_url: str, kin
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(("kind", "driver"), SESSIONS)
+def test_session_with_an_engine_for_each_model_is_refused(postgres_url: str, kind: str, driver: str) -> None:
+    class Base(sqlalchemy.orm.DeclarativeBase): ...
+
+    key = sqlalchemy.Column("id", sqlalchemy.Text, primary_key=True)
+
+    class Order(Base):
+        __table__ = sqlalchemy.Table("orders", Base.metadata, key)
+
+    async def main() -> None:
+        async with opened(postgres_url, kind, driver) as (client, db):
+            session = type(db)(binds={Base: db.bind})
+            with pytest.raises(BadRequest, match=r"no default engine.* session\.connection\(bind_arguments="):
+                await done(client.enqueue("mail.send", connection=session))
+            connection = await done(session.connection(bind_arguments={"mapper": Order}))
+            await done(client.enqueue("mail.send", id="a", connection=connection))
+            await done(session.commit())
+
+    asyncio.run(main())
+    assert stored(postgres_url) == [("a",)]
+
+
 def test_unusable_connection_is_refused_with_what_to_pass(postgres_url: str) -> None:
     async def main() -> None:
         async with (
