@@ -82,6 +82,8 @@ _SCHEMAS = {
             "error": {"oneOf": [_PROBLEM, {"type": "null"}]},
             "key": {"type": ["string", "null"]},
             "limit": {"type": ["integer", "null"]},
+            "key_rate": {"type": ["string", "null"]},
+            "ordered": {"type": "boolean"},
             "progress": {"description": "The last value that the task's function has reported, or null"},
             "start_by": _TIME,
             "is_blocked": {"type": "boolean", "description": "Whether it waits for other tasks or for its key"},

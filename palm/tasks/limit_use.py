@@ -8,7 +8,7 @@ from typing import Collection, Iterator, NamedTuple
 
 from palm.core.route import Stage
 from palm.tasks.queries import Queries, query, together
-from palm.tasks.records import Lane, key_text
+from palm.tasks.records import Lane, format_rate, key_text
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
@@ -135,12 +135,5 @@ def slots_text(target: Stage, limit: int, held: int) -> str:
 
 def rate_text(target: Stage, key: str, own_rate: float | None, declared: dict[Stage, Limits]) -> str:
     rate = own_rate or declared.get(target, Limits()).key_rate
-    value = f" of {_per_unit(rate)}" if rate else ""
+    value = f" of {format_rate(rate)}" if rate else ""
     return f"{key_text(key)} is waiting for its key_rate{value} at {target}"
-
-
-def _per_unit(rate: float) -> str:
-    """Write starts a second in the smallest unit that has at least one."""
-    if rate >= 1:
-        return f"{rate:g}/s"
-    return f"{rate * 60:g}/min" if rate >= 1 / 60 else f"{rate * 3_600:g}/h"

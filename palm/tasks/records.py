@@ -84,6 +84,8 @@ class TaskInfo:
         limit: The task's `limit`, or None.
         progress: The last stored value of `self.message.set_progress`, decoded from JSON, or None.
         stage: The `server.function` at which the task waits, runs or has failed, or None if it is done.
+        key_rate: The task's own `key_rate`, such as `"30/min"`, or None.
+        ordered: False if the task was enqueued with `ordered=False`.
     """
 
     id: str
@@ -105,6 +107,8 @@ class TaskInfo:
     limit: int | None = None
     progress: Any = field(default=None, hash=False)
     stage: str | None = None
+    key_rate: str | None = None
+    ordered: bool = True
 
     @property
     def is_cancelled(self) -> bool:
@@ -211,6 +215,13 @@ def is_users_key(key: str | None) -> bool:
 def key_text(key: str) -> str:
     name = key.removeprefix(SCHEDULE_KEY)
     return f"the key {key!r}" if name == key else f"the turn of schedule {name!r}"
+
+
+def format_rate(rate: float) -> str:
+    """Write starts a second in the smallest unit that has at least one."""
+    if rate >= 1:
+        return f"{rate:g}/s"
+    return f"{rate * 60:g}/min" if rate >= 1 / 60 else f"{rate * 3_600:g}/h"
 
 
 def route_pattern(target: str) -> str:

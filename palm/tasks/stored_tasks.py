@@ -12,6 +12,7 @@ from palm.tasks.records import (
     TaskTry,
     decode_error,
     decode_tries,
+    format_rate,
     is_users_key,
     parse_queue,
 )
@@ -66,6 +67,8 @@ class _InfoRow(NamedTuple):
     progress: bytes | None
     uncommitted_progress: bytes | None
     resume_stage: int
+    key_rate: float | None
+    is_unordered: int
 
 
 INFO_COLUMNS = ", ".join(_InfoRow._fields)
@@ -105,4 +108,6 @@ def info_of(values: Sequence[Any]) -> TaskInfo:
         limit=row.key_limit,
         progress=decode_progress(row.uncommitted_progress or row.progress),
         stage=None if row.state == "done" else str(current_stage(queue.route, row.resume_stage, error)),
+        key_rate=format_rate(row.key_rate) if row.key_rate else None,
+        ordered=not row.is_unordered,
     )

@@ -49,6 +49,13 @@ def test_function_stores_the_options() -> None:
         assert stored(sim.journal) == [(None, 0), *[(0.5, 1)] * 3]
 
 
+@pytest.mark.parametrize("key_rate", [None, "2/s", "30/min", "1/min", "7/h"])
+@pytest.mark.parametrize("ordered", [True, False])
+def test_info_has_the_options(sim: Simulation, key_rate: str | None, ordered: bool) -> None:
+    fields = sim.client().enqueue("mail.send", key="tenant", key_rate=key_rate, ordered=ordered).info().as_dict()
+    assert (fields["key_rate"], fields["ordered"]) == (key_rate, ordered)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -897,6 +897,8 @@ def expected_fields(task: Task) -> dict:
         "key": None if "@" in task.id else task.key,
         "name": "",
         "stage": None if task.state == "done" else task.route[task.stage],
+        "key_rate": None,
+        "ordered": task.is_ordered,
         "progress": task.progress and task.progress[1],
     }
 
