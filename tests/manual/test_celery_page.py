@@ -65,7 +65,7 @@ def row(celery):
 
 def test_every_row_has_a_check():
     assert len(ROWS) == BEFORE_DJANGO.count("\n| ") - 2
-    assert list(ROWS) == list(CHECKS)
+    assert set(ROWS) <= set(CHECKS)  # this also runs with the previous release's page
 
 
 @pytest.mark.parametrize("celery", ROWS)
