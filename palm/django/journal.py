@@ -19,7 +19,7 @@ from palm.journal.placeholders import with_percent_placeholders
 from palm.journal.schema import MIGRATIONS
 from palm.journal.upgrade import upgrade
 from palm.journal.urls import database_at
-from palm.ports.journal import Dialect, Row, Statement, Transaction, channel_id, confirming
+from palm.ports.journal import Dialect, PlannerHint, Row, Statement, Transaction, channel_id, confirming
 
 VENDORS = ("postgresql", "sqlite")
 
@@ -183,6 +183,10 @@ class DjangoJournal:
     # -- Transaction --------------------------------------------------------------------------------------------------
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        if isinstance(sql, PlannerHint):
+            if self._deferred is not None:  # only PALM's own transactions defer statements
+                self._deferred.append((sql, parameters))
+            return []
         statements = [*(self._deferred or ()), (sql, parameters)]
         if self._deferred:
             self._deferred.clear()

@@ -43,6 +43,13 @@ MIN_TIMEOUT_S = 2.0
 _CONFIRMS_READS: ContextVar[bool] = ContextVar("journal_confirms_reads", default=False)
 
 
+class PlannerHint(str):
+    """A statement that only tunes PostgreSQL's planner until the end of the transaction, and whose rows nobody reads.
+
+    A journal that has joined the application's transaction skips it, or the application's queries would get it too.
+    """
+
+
 @lru_cache(maxsize=256)
 def channel_id(channel: str) -> str:
     """Return a name for the channel that is valid as a file name and as a PostgreSQL identifier."""

@@ -12,7 +12,7 @@ from zlib import crc32
 
 from palm.errors import JobCancelled, PalmError
 from palm.journal.stalls import LabelledWriter
-from palm.ports.journal import Dialect, Journal, Row, Statement, Transaction
+from palm.ports.journal import Dialect, Journal, PlannerHint, Row, Statement, Transaction
 from palm.tasks.notices import DUE, FINISHED_CHANNEL, READY, lane_tag, work_channel
 from palm.tasks.queries import Queries, Result, query
 from palm.tasks.records import Lane, encode_error
@@ -29,7 +29,7 @@ GO_HOME = "server = COALESCE(first_server, server), first_server = NULL"
 FAIL = f"state = ?, error = ?, finished_at = ?, due_at = ? + keep_s, {GO_HOME}"
 """The SQL assignments that end a task with an error. Run them through `TaskTransaction.end_with_errors`."""
 
-PREFER_INDEXES = (
+PREFER_INDEXES = PlannerHint(
     "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), "
     "set_config('enable_sort', 'off', true), set_config('jit', 'off', true)"
 )
@@ -133,12 +133,12 @@ class TaskTransaction:
     def plan_afresh(self) -> None:
         """Keep PostgreSQL from reusing the plan of a join. One that it made for a small table reads every row."""
         if self.dialect == "postgresql":
-            self.raw.defer("SET LOCAL plan_cache_mode = force_custom_plan")
+            self.raw.defer(PlannerHint("SET LOCAL plan_cache_mode = force_custom_plan"))
 
     def reuse_plans(self) -> None:
         """Make PostgreSQL plan each prepared statement only once. It often expects to gain from planning again."""
         if self.dialect == "postgresql":
-            self.raw.defer("SET LOCAL plan_cache_mode = force_generic_plan")
+            self.raw.defer(PlannerHint("SET LOCAL plan_cache_mode = force_generic_plan"))
 
     def locking_namespace(self) -> list[Statement]:
         """Return the statements that wait for other transactions which block or unblock tasks.

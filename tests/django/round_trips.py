@@ -26,6 +26,9 @@ from palm.django import task  # noqa: E402  # needs the settings
 from palm.django.journal import DjangoJournal  # noqa: E402  # likewise
 
 TEXT = "50% ? %s '); COMMIT; -- \\"
+PLANNER_SETTINGS = (
+    "SELECT current_setting('enable_seqscan'), current_setting('enable_sort'), current_setting('plan_cache_mode')"
+)
 
 
 @task
@@ -45,6 +48,7 @@ def check_counts() -> None:
             for name, (budget, action) in budgets.items():
                 count = trips.of(action)
                 assert count <= budget, (name, count)
+                assert journal.execute(PLANNER_SETTINGS) == [("on", "on", "auto")], name
     assert send.get_result(parent.id).args == [TEXT]
     assert journal.execute("SELECT count(*), sum(is_blocked), max(key) FROM palm_tasks") == [(7, 4, TEXT)]
 
