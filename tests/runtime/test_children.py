@@ -106,8 +106,9 @@ class Scene:
         at_most_once: bool = False,
         direction: Direction = Direction.NONE,
         tries: int = 0,
+        early: bool = False,
     ) -> None:
-        header = Header(JOB, parse_route("one.f"), 0, at_most_once=at_most_once, direction=direction)
+        header = Header(JOB, parse_route("one.f"), 0, at_most_once=at_most_once, direction=direction, early=early)
         batch = Batch(header, 0, list(range(len(payloads))), list(payloads), tries=tries)
         expires = None if within_s is None else self.host.now() + round(within_s * NANOSECONDS)
         self.invoker.invoke(Invoke(0, batch, expires))
@@ -208,6 +209,20 @@ def test_child_is_killed_a_second_after_its_call_is_abandoned(
     scene.run(3)
     assert [when for command, when in child.commands if command == "kill"] == ([] if killed_s is None else [killed_s])
     assert [line.endswith("its result is no longer needed") for line in scene.warned] == [True] * bool(killed_s)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_streaming_child_of_a_disconnected_client_is_killed_only_when_the_job_ends(is_stream: bool) -> None:
+    """The client may only be frozen, and a second run of a generator may yield other results."""
+    scene = Scene()
+    scene.invoke(b"a", early=is_stream)
+    child = scene.begin()
+    scene.invoker.abandon(JOB, is_over=False)
+    scene.run(10)
+    assert ("kill" in dict(child.commands)) != is_stream
+    scene.invoker.abandon(JOB)
+    scene.run(6)
+    assert "kill" in dict(child.commands)
 
 
 def test_child_that_finishes_while_being_killed_gets_no_more_work() -> None:

@@ -514,12 +514,17 @@ class ChildBatch:
     def is_wanted(self, cutoff: int) -> bool:
         """Return whether the result of at least one unfinished message is still needed. A result is needed unless the
         message was cancelled or its deadline is at or before the timestamp `cutoff`.
+
+        The call of a disconnected client is not needed either, because it runs again if the client returns. A stream
+        is still needed, because the client has its first results, and a second run may yield different ones.
         """
         if self.options.runs_to_completion:
             return True
         for group in self._unfinished:
-            expires, abandoned = group.invocation.effect.expires, group.invocation.abandoned
-            if (expires is None or expires > cutoff) and any(index not in abandoned for index in group.indices):
+            invocation = group.invocation
+            expires, header = invocation.effect.expires, invocation.effect.batch.header
+            dropped = invocation.unwanted if header.early or header.live else invocation.abandoned
+            if (expires is None or expires > cutoff) and any(index not in dropped for index in group.indices):
                 return True
         return False
 
