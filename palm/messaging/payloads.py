@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from palm.core.route import Route, branches_after, stage_after
-from palm.errors import BadRequest, MessageFailed, PayloadTooLarge, drop_tracebacks
+from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
 from palm.payloads.codecs import (
     BadPayload,
     CodecName,
@@ -101,9 +101,7 @@ class ResultDecoder:
         try:
             return self.decode(None if is_reduced else sequence, result, stage), True
         except MessageFailed as error:
-            failure = error
-        drop_tracebacks([failure])
-        return failure, False
+            return error, False
 
 
 def encoded_payload(value: object, limit_bytes: int, description: str, form: StringForm = StringForm.OTHER) -> bytes:

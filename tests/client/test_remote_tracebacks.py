@@ -8,6 +8,7 @@ import pickle
 import sys
 import traceback
 import weakref
+from dataclasses import dataclass
 
 import pytest
 
@@ -126,3 +127,23 @@ def test_undecodable_result_leaves_the_traceback_of_the_callers_own_exception(er
         except ConnectionError as own:
             list(client.submit(client.job([1], "words.word", returns=int, errors=errors)))
             assert own.__traceback__ is not None
+
+
+class Shelves(palm.RegisteredServer):
+    def find(self, number: int) -> dict[str, int]:
+        return {"number": number}
+
+
+@dataclass
+class Shelf:
+    number: int
+
+    def __post_init__(self) -> None:
+        raise ValueError("no such shelf")
+
+
+def test_raised_error_for_an_undecodable_result_has_the_frames_of_its_cause(sim) -> None:
+    sim.serve(Shelves)
+    with pytest.raises(palm.MessageFailed) as caught:
+        list(sim.client().map([1], "shelves.find", returns=Shelf))
+    assert traceback.extract_tb(caught.value.__cause__.__traceback__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Callable
 
-from palm.errors import with_context
+from palm.errors import drop_tracebacks, with_context
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.message_outcomes import Outcome, OutcomeReader
 from palm.messaging.jobs.progress import ProgressBar
@@ -48,6 +48,8 @@ class ResultReader:
             is_result = isinstance(value, bytes)
             if is_result and job.decoder is not None:
                 value, is_result = job.decoder.try_decode(sequence, value, job.route[-1], job.buffer.is_reduced)
+                if not is_result and job.errors != "raise":  # a raised error keeps the frames of its cause
+                    drop_tracebacks([value])
                 if not is_result and sequence != self._last_undecodable:
                     self._last_undecodable = sequence  # the results of one message are consecutive
                     job.counts.undecodable += 1
