@@ -21,13 +21,14 @@ from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.azure_containers import without_container
 from palm.named_jobs.incremental_runs import LastRun, load_last_run
 from palm.named_jobs.job_records import JobRecords, join_sql, value_sql
-from palm.named_jobs.records import Chunk, id_prefix, load_results, results_of, unpack, unpack_error
+from palm.named_jobs.records import Chunk, Results, id_prefix, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
+from palm.named_jobs.result_pages import plan_pages
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.status import JobStatus, load_statuses
 from palm.named_jobs.stored_inputs import load_chunk
 from palm.named_jobs.stored_records import NO_TOTAL_PUBLISHED, DirectRecord, RecordKind
-from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
+from palm.named_jobs.streams.reading import StreamState, read_failures
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
@@ -43,6 +44,9 @@ OLD_OUTPUT_STAYS = (
     "replace=True"
 )
 """The end of each error that advises starting over."""
+
+_FAILURES = "SELECT sequence, state, error FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?"
+_RESULT_SIZES = "SELECT number, length(data) FROM palm_results WHERE job = ? AND start = ?"
 
 DIRECT_PREFIX = "direct "
 """Precedes the description of a direct job's source."""
@@ -345,12 +349,16 @@ class NamedJobs:
                 if first is None:
                     return
                 chunk = load_chunk(tx, job.id, job.prefix, first)
-                results = {} if only_failures else load_results(tx, job.id, chunk.start)
-                failures = tx.execute(
-                    "SELECT sequence, state, error FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
-                    [job.id, chunk.start, next_sequence := chunk.sequences.stop],
-                )
-            yield chunk, _outcomes_of(chunk, results, failures)
+                next_sequence, key = chunk.sequences.stop, [job.id, chunk.start]
+                failures, sizes = tx.execute_batch([(_FAILURES, [*key, next_sequence]), (_RESULT_SIZES, key)])
+                pages = [] if only_failures else plan_pages(tx, job.id, chunk.sequences, sizes)
+                results = {} if only_failures or pages else load_results(tx, job.id, chunk.start)
+            if not pages:
+                yield chunk, _outcomes_of(chunk, results, failures)
+            for page in pages:
+                with self._transaction(read_only=True) as tx:
+                    results = page.load(tx, job.id)
+                yield chunk, _outcomes_of(chunk, results, [row for row in failures if row[0] in page.sequences])
 
     def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
         """Yield the results that belong to no single message, followed by those that a sink has rejected."""
@@ -361,7 +369,13 @@ class NamedJobs:
             "SELECT number, data FROM palm_emitted "
             f"WHERE job = ? AND number > ? AND failures >= {int(only_failures)} ORDER BY number LIMIT 1"
         )
-        for [(_, data)] in read_pages(self._transaction, query, job.id):
+        number = 0
+        while True:
+            with self._transaction(read_only=True) as tx:
+                rows = tx.execute(query, [job.id, number])
+            if not rows:
+                break
+            [(number, data)] = rows
             yield [
                 Outcome(None, None, [] if is_error else [value], unpack_error(value) if is_error else None, id)
                 for id, value, is_error in unpack(data)
@@ -372,12 +386,8 @@ class NamedJobs:
 
     def _failed_step_pages(self, job: JobInfo) -> Iterator[Sequence[Outcome]]:
         """Yield the failures without a message at a timed stage or after it."""
-        query = (
-            "SELECT number, id, payload, error FROM palm_stream_failures WHERE job = ? AND number > ? "
-            f"AND is_queued = 0 AND {RETRIABLE_STEPS} ORDER BY number LIMIT {PAGE_ROWS}"
-        )
-        for rows in read_pages(self._transaction, query, job.id):
-            yield [Outcome(None, payload, [], unpack_error(error), id) for _, id, payload, error in rows]
+        for rows in read_failures(self._transaction, job.id, f"is_queued = 0 AND {RETRIABLE_STEPS}"):
+            yield [Outcome(None, payload, [], unpack_error(error), id) for _, id, _, _, payload, error in rows]
 
     def _get(self, tx: Transaction, name: str) -> JobInfo:
         job = find_job(tx, self._namespace, name, self._journal.now()) if name.isprintable() else None
@@ -461,7 +471,7 @@ def _info_of(row: Row, now: float) -> JobInfo:
     )
 
 
-def _outcomes_of(chunk: Chunk, results: dict[int, bytes | list[bytes]], failures: list[Row]) -> list[Outcome]:
+def _outcomes_of(chunk: Chunk, results: Results, failures: list[Row]) -> list[Outcome]:
     errors = {}
     for sequence, state, error in failures:
         results.pop(sequence, None)  # A failed message has stored results only if a sink rejected them.

@@ -26,10 +26,13 @@ from palm.named_jobs.source_records import Records, select_records
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Transaction
+from palm.ports.journal import Row, Transaction
 
 pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
+
+Results = dict[int, bytes | list[bytes]]
+"""The result of each message, or a list unless it has exactly one, by sequence number."""
 
 BYTES = "-"
 VALUE = "v"
@@ -141,12 +144,17 @@ def pack_payloads(type_codes: str, payloads: Sequence[bytes] | RawRows) -> bytes
     return pack(("", (), payloads) if isinstance(payloads, RawRows) else (type_codes, list(payloads)))
 
 
-def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
+def load_results(tx: Transaction, job: int, start: int) -> Results:
     """Read the results for the chunk of inputs that begins at `start`, keyed by sequence number. If a message was
     retried, the results of the retry replace its earlier results.
     """
-    results: dict[int, bytes | list[bytes]] = {}
-    rows = tx.execute("SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start])
+    query = "SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number"
+    return unpack_results(tx.execute(query, [job, start]))
+
+
+def unpack_results(rows: list[Row]) -> Results:
+    """Decode the `data` of rows of `palm_results`, oldest first."""
+    results: Results = {}
     for (data,) in rows:  # one for each commit in which messages of the chunk succeeded
         sequences, endings, *blocks = unpack(data)
         for block in starmap(ResultBlock, blocks):

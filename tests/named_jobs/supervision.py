@@ -21,13 +21,14 @@ from palm.named_jobs import (
     iterator_source,
     job_records,
     outbox,
+    page_limits,
     queues,
     reader,
     runner,
     sender,
     waiting_results,
 )
-from palm.named_jobs.streams import partitions, reading, watermarks
+from palm.named_jobs.streams import partitions, watermarks
 from palm.named_jobs.streams import sender as stream_sender
 from palm.sim.journal import Standby
 from palm.sim.user_code.effects import Effect, LoseReply, Refuse, effect
@@ -59,7 +60,8 @@ LIMITS = [
     ([partitions], "MAX_PARTITIONS", [1, 2]),
     ([partitions], "MAX_REQUEST_EVENTS", [2, 1000, 1000]),
     ([partitions], "REQUEST_BYTES", [300, 100_000]),
-    ([reading], "PAGE_ROWS", [2]),
+    ([page_limits], "PAGE_ROWS", [2]),
+    ([page_limits], "PAGE_BYTES", [20]),
     ([job_records], "ROWS_PER_STATEMENT", [2, 1024]),
     ([watermarks], "PARTITION_IDLE_S", [IDLE_S]),
 ]

@@ -14,6 +14,7 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.errors import BadRequest, PalmError
+from palm.named_jobs.page_limits import page_length
 from palm.named_jobs.records import unpack, unpack_error
 from palm.named_jobs.streams.key_spellings import KeySpellings
 from palm.named_jobs.streams.set_aside import IS_POSTPONED
@@ -22,8 +23,6 @@ from palm.named_jobs.streams.tables import BEFORE_ALL, TIMED_STATE, TIMERS, Stat
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.payloads.codecs import BadPayload, codec_of
 from palm.ports.journal import Journal, Row, Transaction, timed_transaction
-
-PAGE_ROWS = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +115,7 @@ class StreamState:
         while True:
             with self._transaction(read_only=True) as tx:
                 table = self._table(tx, stage)
-                rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after, until=TIMED_STATE)
+                rows = [] if table is None else table.bounded_page(tx, after=after, until=TIMED_STATE)
             if not rows:
                 return
             for end, key, state in rows:
@@ -181,11 +180,7 @@ class StreamState:
         Returns:
             An iterator of events, oldest first.
         """
-        query = (
-            "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
-            f"WHERE job = ? AND number > ? AND is_queued <> {IS_POSTPONED} ORDER BY number LIMIT {PAGE_ROWS}"
-        )
-        for rows in read_pages(self._transaction, query, self._job):
+        for rows in read_failures(self._transaction, self._job, f"is_queued <> {IS_POSTPONED}"):
             for _, id, sequence, stage, payload, error in rows:
                 yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
 
@@ -212,14 +207,16 @@ class StreamState:
         return indexes[0] if indexes else None
 
 
-def read_pages(begin: Callable[..., AbstractContextManager[Transaction]], query: str, job: int) -> Iterator[list[Row]]:
-    """Yield the rows of a query in pages, each from its own short transaction.
-
-    The first column must be an ascending number. The query's parameters are the job and the last number so far.
-    """
+def read_failures(
+    begin: Callable[..., AbstractContextManager[Transaction]], job: int, condition: str
+) -> Iterator[list[Row]]:
+    """Yield the failed events that meet an SQL condition in pages, each from its own short transaction."""
+    clauses = f"FROM palm_stream_failures WHERE job = ? AND number > ? AND {condition} ORDER BY number"
     number = 0
     while True:
         with begin(read_only=True) as tx:
+            limit = page_length(tx, "length(payload) + length(error)", clauses, [job, number])
+            query = f"SELECT number, id, sequence, stage, payload, error {clauses} LIMIT {limit}"
             rows = tx.execute(query, [job, number])
         if not rows:
             return
@@ -230,7 +227,7 @@ def read_pages(begin: Callable[..., AbstractContextManager[Transaction]], query:
 def _decode_state(window_end: int, state: bytes, returns: Any) -> Any:
     if window_end == TIMED_STATE:
         state = unpack(state)[0]
-    codec = codec_of(returns)
+    codec = None if returns is None else codec_of(returns)  # the look-up costs as much as reading a small row
     try:
         return state if codec is None else codec.decode(state)
     except BadPayload as error:

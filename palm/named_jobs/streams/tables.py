@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any, Callable, Sequence
 
 from palm.named_jobs.job_records import JobRecords, RecordKey
+from palm.named_jobs.page_limits import page_length
 from palm.named_jobs.queries import Queries
 from palm.named_jobs.records import pack, unpack
 from palm.ports.journal import Transaction
@@ -51,10 +52,18 @@ class StateTable(JobRecords):
         A row is returned only if it sorts after the position given in `after`, and its window ends at or before the
         time `until`.
         """
-        return tx.execute(
-            f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._filter} "
-            "AND (window_end, key) > (?, ?) AND window_end <= ? ORDER BY window_end, key LIMIT ?",
-            [*after, until, limit],
+        return tx.execute(f"SELECT window_end, key, value {self._page_clauses} LIMIT ?", [*after, until, limit])
+
+    def bounded_page(self, tx: Queries, *, after: StateKey, until: int) -> list[tuple[int, bytes, bytes]]:
+        """Like `page`, with as many rows as the limits in `page_limits` allow."""
+        limit = page_length(tx, "length(key) + length(value)", self._page_clauses, [*after, until])
+        return self.page(tx, limit, after=after, until=until)
+
+    @property
+    def _page_clauses(self) -> str:
+        return (
+            f"FROM palm_stream_states WHERE {self._filter} "
+            "AND (window_end, key) > (?, ?) AND window_end <= ? ORDER BY window_end, key"
         )
 
     def archive(self, tx: Transaction, rows: Sequence[tuple[int, bytes, bytes]], now: float) -> None:
