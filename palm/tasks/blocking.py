@@ -122,13 +122,14 @@ that task, whose own earlier run must have returned, the unblocked tasks, and th
 
 _FOLLOWER = (
     f"SELECT (SELECT next.number FROM palm_tasks AS next WHERE next.number = ({next_blocked('task.number')}) "
-    "AND next.key_limit >= task.key_limit AND next.key_holder IS NULL AND (task.is_unordered = 1 OR ("
+    "AND next.key_limit >= task.key_limit AND next.key_holder IS NULL "
+    "AND ((task.is_unordered = 1 AND turn.follows_ordered = 0) OR ("
     "next.queue = task.queue AND next.name = task.name AND task.unique_key IS NULL "
     "AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0)))) "
     "FROM palm_tasks AS task WHERE task.number = turn.number AND task.key_limit IS NOT NULL "
     f"AND {_has_no_parents('task')}"
 )
-"""The next task with the key of `turn`, if that one is unordered or cannot be overtaken when both are unblocked.
+"""The next task with the key of `turn`, if it can overtake no ordered task that is unblocked together with it.
 A claim can skip a Django task because of its name, and a unique task because a transaction holds it.
 """
 
@@ -219,10 +220,12 @@ def _unblock_sql(tx: TaskTransaction, heads: str, others: str = "") -> str:
     Both arguments are queries for row numbers, and `heads` has the task of each key whose turn it is. The first three
     parameters are the current time. The cost does not depend on how many tasks wait for a key.
     """
+    is_unordered = "(SELECT is_unordered FROM palm_tasks WHERE number = turn.number) = 1"
     in_turn = (
-        "WITH RECURSIVE turn (number, spare_slots) AS ("
-        f"SELECT task.number, ({SPARE_SLOTS}) FROM palm_tasks AS task WHERE task.number {tx.is_among(heads)} "
-        f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1 FROM turn WHERE number IS NOT NULL AND spare_slots > 0) "
+        "WITH RECURSIVE turn (number, spare_slots, follows_ordered) AS ("
+        f"SELECT task.number, ({SPARE_SLOTS}), 0 FROM palm_tasks AS task WHERE task.number {tx.is_among(heads)} "
+        f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, CASE WHEN {is_unordered} THEN follows_ordered ELSE 1 END "
+        "FROM turn WHERE number IS NOT NULL AND spare_slots > 0) "
         "SELECT number FROM turn WHERE spare_slots >= 0"
     )
     if others:

@@ -58,6 +58,16 @@ def starts_by_key() -> Counter[str]:
     return Counter(span.id for span in SPANS)
 
 
+@pytest.mark.parametrize("unordered_between", [1, 2])
+def test_ordered_task_overtakes_no_other_across_unordered_ones(sim: Simulation, unordered_between: int) -> None:
+    client = use_up_limits(sim)
+    client.enqueue("api.free", {"key": "", "seconds": 1}, key="acme")  # so that the others are unblocked together
+    client.enqueue("api.limited", {"key": "first"}, key="acme", limit=4)
+    client.enqueue_many("api.limited", [{"key": ""}] * unordered_between, **UNORDERED)
+    client.enqueue("api.free", {"key": "last"}, key="acme", limit=4).result(100)
+    assert [span.id for span in SPANS if span.id] == ["first", "last"]
+
+
 @pytest.mark.parametrize("route", CAUSES)
 @pytest.mark.parametrize("is_settled_at_once", [False, True])
 def test_unordered_tasks_leave_their_keys_other_slots_free(sim: Simulation, route: str, is_settled_at_once) -> None:
@@ -116,8 +126,9 @@ def test_waiting_tasks_get_the_rate_of_a_deploy(key_rate: str | None) -> None:
     assert [span.id for span in SPANS] == [*"abcdef"]
 
 
-def test_large_backlog_is_compared_again_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_rates, "MAX_RECHECKS_PER_S", 5)
+@pytest.mark.parametrize(("limit", "value"), [("MAX_RECHECKS_PER_S", 5), ("MAX_RECHECKED_BYTES_PER_S", 50)])
+def test_large_backlog_is_compared_again_at_a_bounded_rate(limit: str, value: int, monkeypatch) -> None:
+    monkeypatch.setattr(key_rates, limit, value)
     with simulate(Api, name="api", seed=1) as sim:
         for key in range(10):
             sim.client().enqueue_many("api.paced", [{"key": "a"}] * 21, key=key, limit=21, key_rate="1/h")

@@ -38,10 +38,10 @@ MAX_STRICT_RATE = 10.0
 """Up to this many starts a second, no start catches up."""
 
 RECHECK_S = 5.0
-"""How long a task is delayed at most before it is compared again, unless `MAX_RECHECKS_PER_S` requires more."""
+"""How long a task is delayed at most before it is compared again, unless the limits below require more."""
 
-MAX_RECHECKS_PER_S = 50
-"""How many tasks of a function one dispatcher wakes early. This bounds the cost of a large backlog."""
+MAX_RECHECKS_PER_S, MAX_RECHECKED_BYTES_PER_S = 50, 100_000
+"""How many tasks of a function one dispatcher wakes early, and their size, because SQLite writes each row again."""
 
 KEEP_S = 3_600.0
 """How long a start is remembered after its interval has passed, in case the key's next task has a lower rate."""
@@ -90,7 +90,7 @@ class KeyRates:
         self._claims = claims
         self._cleanup_at = -inf
         self._recheck_at = -inf
-        """The time up to which `MAX_RECHECKS_PER_S` is used up."""
+        """The time up to which the limits on rechecks are used up."""
 
     def claim(
         self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str, *values: object
@@ -110,7 +110,8 @@ class KeyRates:
             )
         now = time.time()  # the transaction may have waited since `tx.now`
         starts, delays = _pace(_in_turns(tasks, last_starts), count, last_starts, first_delayed, now)
-        delays = {number: self._wake_at(due_at, now) for number, due_at in delays.items()}
+        sizes = {task.number: task.size for task in tasks}
+        delays = {number: self._wake_at(due_at, now, sizes[number]) for number, due_at in delays.items()}
         starting = [_Task._make(task) for task in within_window(list(starts))]
         self._store(tx, {task: starts[task] for task in starting if task.rate}, delays)
         claims: list[Claim] = []
@@ -135,12 +136,12 @@ class KeyRates:
         ]
         return [*rows, *(row for row in firsts if row[2] not in keys)]
 
-    def _wake_at(self, due_at: float, now: float) -> float:
+    def _wake_at(self, due_at: float, now: float, size_bytes: int) -> float:
         """Return when to compare a task again that may start at `due_at`."""
         recheck_at = max(self._recheck_at, now + RECHECK_S)
         if due_at <= recheck_at:
             return due_at
-        self._recheck_at = recheck_at + 1 / MAX_RECHECKS_PER_S
+        self._recheck_at = recheck_at + max(1 / MAX_RECHECKS_PER_S, size_bytes / MAX_RECHECKED_BYTES_PER_S)
         return float(floor(recheck_at))  # the tasks of one second share a transaction
 
     def _last_starts(self, tx: TaskTransaction, keys: str) -> Queries[dict[str, float]]:
