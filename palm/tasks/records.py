@@ -220,8 +220,8 @@ def key_text(key: str) -> str:
 def format_rate(rate: float) -> str:
     """Write starts a second in the smallest unit that has at least one."""
     if rate >= 1:
-        return f"{rate:g}/s"
-    return f"{rate * 60:g}/min" if rate >= 1 / 60 else f"{rate * 3_600:g}/h"
+        return f"{rate:.9g}/s"
+    return f"{rate * 60:.9g}/min" if rate >= 1 / 60 else f"{rate * 3_600:.9g}/h"
 
 
 def route_pattern(target: str) -> str:

@@ -29,7 +29,7 @@ MAX_PREFETCH_S = 1
 
 CODECS = ("bytes", "text", "json", "pickle")
 
-_RATE = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*/\s*([a-z]+)\s*")
+_RATE = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,20})?)\s*/\s*([a-z]+)\s*")
 _SECONDS_IN = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3_600, "hour": 3_600}
 
 F = TypeVar("F", bound=Callable[..., Any])
