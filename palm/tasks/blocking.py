@@ -174,7 +174,8 @@ def pass_keys(tx: TaskTransaction, numbers: Collection[int]) -> Queries[PassedKe
     """
     to_check = f"SELECT number FROM palm_tasks AS task WHERE {_HAS_ONLY_KEY} AND number {{numbers}} {tx.skip_changing}"
     check = f"UPDATE palm_tasks SET needs_check = 0, {_CHECKED} WHERE number {tx.is_among(to_check)}"
-    is_settled = f"(finished_at IS NULL OR is_watched = 0) AND NOT ({_MAY_NEED_PARKING})"
+    # A task that was replayed while it ran releases its key only after these statements.
+    is_settled = f"(finished_at IS NULL OR is_watched = 0) AND key_holder IS NULL AND NOT ({_MAY_NEED_PARKING})"
     unblock = _unblock_sql(tx, _oldest_blocked("SELECT namespace, key FROM palm_tasks WHERE number {numbers}"))
     *_, checked, unblocked = yield [
         *tx.locking_namespace(),
