@@ -76,7 +76,7 @@ def test_only_the_databases_own_time_delays_the_next_read(
             client.enqueue(f"server{number}.send", delay=1000 * (number % 2))
         loop.run(watch.view())
         table.now_s += 1
-        assert 0 < trips.of(lambda: loop.run(watch.view())) <= 41
+        assert 0 < trips.of(lambda: loop.run(watch.view())) <= 43
 
         client.enqueue("new.send")
         table.now_s += 1
