@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Client
-from palm.connectors.files.formats.arrow_values import BatchSizes
+from palm.connectors.files.formats.arrow_values import BatchSizes, checksum_of
 from palm.connectors.files.formats.parquet_chunks import ParquetChunks
 from palm.connectors.files.formats.parquet_file import ParquetFile
 from palm.payloads.table_codec import encode_table
@@ -96,12 +96,15 @@ def test_chunks_have_the_bytes_of_the_release(
     pq.write_table(TABLE.select(sorted({name, *others})), file := io.BytesIO(), row_group_size=group_rows)
     batches = list(ParquetFile(file, None, ()).batches(range(first_row, ROWS), batch_rows))
 
-    def chunks_of(kind: Any, as_json: bool) -> list[tuple[bytes, int]]:
+    def chunks_of(kind: Any, as_json: bool) -> list[tuple[Any, int]]:
         unread = iter(batches)
         reader = kind(unread, as_json=as_json)
         chunks = []
         while (table := reader.take(chunk_rows, max_bytes)) is not None:
-            chunks.append((encode_table(table), length_hint(unread)))
+            content: Any = encode_table(table)
+            if "large_dictionary" in table.column_names and not as_json:  # the release lost the dictionary's order
+                content = table.schema, table["large_dictionary"].to_pylist(), checksum_of(table, 0)
+            chunks.append((content, length_hint(unread)))
         return chunks
 
     for as_json in (False, True):
