@@ -61,7 +61,6 @@ LIMITS = [
     ([partitions], "MAX_REQUEST_EVENTS", [2, 1000, 1000]),
     ([partitions], "REQUEST_BYTES", [300, 100_000]),
     ([page_limits], "PAGE_ROWS", [2]),
-    ([page_limits], "PAGE_BYTES", [20]),
     ([job_records], "ROWS_PER_STATEMENT", [2, 1024]),
     ([watermarks], "PARTITION_IDLE_S", [IDLE_S]),
 ]
@@ -75,6 +74,7 @@ def small_simulation(rng: Random) -> Iterator[Simulation]:
             value = rng.choice(values)
             for module in modules:
                 patch.setattr(module, name, value)
+        patch.setattr(page_limits, "PAGE_BYTES", 20)  # a further choice would change the example of every seed
         logging.disable(logging.CRITICAL)  # formatting the tracebacks would take a tenth of the time
         try:
             seed = rng.randrange(2**32)

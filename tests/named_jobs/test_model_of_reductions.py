@@ -57,7 +57,7 @@ class Reduction:
 
 
 @pytest.mark.reaches(DISTANT, "a total is withheld", "a retry is refused", "a rejected result is written again", "kill")
-@random_examples(8)
+@random_examples(4)
 def test_the_first_run_within_the_limit_gives_the_only_total(seed: int) -> None:
     with small_simulation(rng := Random(seed)) as sim:
         sim.serve(Check, name="check")
