@@ -211,15 +211,20 @@ def test_child_is_killed_a_second_after_its_call_is_abandoned(
     assert [line.endswith("its result is no longer needed") for line in scene.warned] == [True] * bool(killed_s)
 
 
+@pytest.mark.parametrize("returns", [False, True])
 @pytest.mark.parametrize("is_stream", [False, True])
-def test_streaming_child_of_a_disconnected_client_is_killed_only_when_the_job_ends(is_stream: bool) -> None:
+def test_streaming_child_waits_ten_seconds_for_a_disconnected_client(is_stream: bool, returns: bool) -> None:
     """The client may only be frozen, and a second run of a generator may yield other results."""
     scene = Scene()
     scene.invoke(b"a", early=is_stream)
     child = scene.begin()
     scene.invoker.abandon(JOB, is_over=False)
-    scene.run(10)
+    scene.run(9)
     assert ("kill" in dict(child.commands)) != is_stream
+    if returns:
+        scene.invoker.repeat_previews(JOB, None)
+    scene.run(3)
+    assert ("kill" in dict(child.commands)) != (is_stream and returns)
     scene.invoker.abandon(JOB)
     scene.run(6)
     assert "kill" in dict(child.commands)

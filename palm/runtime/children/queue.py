@@ -44,6 +44,9 @@ runs several calls concurrently, any of their messages may be the cause. Each of
 isolation, in a child process of its own.
 """
 
+READER_GRACE_NS = 10_000_000_000
+"""How long a generator keeps its child for a reader that may only be frozen. A killed one looks the same."""
+
 MAX_OVERHEAD_NS = 60_000_000_000
 """The time limit of each step around a named task with a shorter timeout, such as calling a signal's receivers."""
 
@@ -516,14 +519,17 @@ class ChildBatch:
         message was cancelled or its deadline is at or before the timestamp `cutoff`.
 
         The call of a disconnected client is not needed either, because it runs again if the client returns. A stream
-        is still needed, because the client has its first results, and a second run may yield different ones.
+        is needed for a while, because the client has its first results, and a second run may yield different ones.
         """
         if self.options.runs_to_completion:
             return True
         for group in self._unfinished:
             invocation = group.invocation
-            expires, header = invocation.effect.expires, invocation.effect.batch.header
-            dropped = invocation.unwanted if header.early or header.live else invocation.abandoned
+            expires, lost_at = invocation.effect.expires, invocation.disconnected_at
+            may_have_reader = invocation.effect.batch.header.early and (
+                lost_at is None or lost_at + READER_GRACE_NS > cutoff
+            )
+            dropped = invocation.unwanted if may_have_reader else invocation.abandoned
             if (expires is None or expires > cutoff) and any(index not in dropped for index in group.indices):
                 return True
         return False

@@ -31,6 +31,7 @@ class Invocation:
         "timed_out",
         "coroutines",
         "streams",
+        "disconnected_at",
         "max_plain_bytes",
         "_outcomes",
         "_router",
@@ -55,6 +56,8 @@ class Invocation:
         """The messages for which a coroutine is running."""
         self.streams: dict[int, EarlyResults] = {}
         """The results that generators have yielded, by message id, if the client streams them."""
+        self.disconnected_at: int | None = None
+        """When the client was lost, unless it has returned to read its streams."""
         self.max_plain_bytes = (
             outcomes.config.max_payload_bytes if outcomes.passes_bytes_through(effect.batch.header) else -1
         )
