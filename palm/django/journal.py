@@ -73,6 +73,7 @@ class DjangoJournal:
         self.url = f"in the database {alias!r}"
         self._deferred: list[Statement] | None = None
         """The statements that have yet to be sent, or None while each one is sent at once."""
+        self._owns_transaction = False
 
     def connection_string(self) -> str:
         """Return the journal's address, with its password, for a process that connects without Django."""
@@ -134,6 +135,8 @@ class DjangoJournal:
                 # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
                 stack.enter_context(transaction.atomic(self._alias, savepoint=False))
             if is_own:
+                self._owns_transaction = True
+                stack.callback(setattr, self, "_owns_transaction", False)
                 if self._binds_on_client():
                     stack.enter_context(self._deferring())
                 for sql in _BEGIN_READING if read_only else _BEGIN_WRITING:
@@ -184,8 +187,8 @@ class DjangoJournal:
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         if isinstance(sql, PlannerHint):
-            if self._deferred is not None:  # only PALM's own transactions defer statements
-                self._deferred.append((sql, parameters))
+            if self._owns_transaction:
+                self.defer(str(sql))
             return []
         statements = [*(self._deferred or ()), (sql, parameters)]
         if self._deferred:

@@ -15,7 +15,7 @@ from palm.tasks.requests import check_id
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.states import IS_FINISHED, STATES
 from palm.tasks.table import TaskTable
-from palm.tasks.transaction import TaskTransaction, first_column
+from palm.tasks.transaction import PREFER_INDEXES, TaskTransaction, first_column
 
 PAGE_TASKS = 50
 PREVIEW_BYTES = 2_000
@@ -73,7 +73,7 @@ def read_page(table: TaskTable, name: str = "", state: str = "", before: int = N
     """
     states = [stored for stored, shown in STATE_OF.items() if state in ("", shown)]
     with table.journal.transaction(read_only=True) as tx:
-        TaskTransaction(tx, table.journal.dialect, table.namespace).prefer_indexes()
+        _prefer_indexes(tx, table)
         servers = _distinct(tx, "server", "namespace = ?", [table.namespace])
         names = {
             server: _distinct(tx, "name", "namespace = ? AND server = ?", [table.namespace, server])
@@ -102,7 +102,7 @@ def read_page(table: TaskTable, name: str = "", state: str = "", before: int = N
 def read_workers(table: TaskTable) -> list[Worker]:
     """List the dispatchers of Django's queues that have sent a heartbeat lately."""
     with table.journal.transaction(read_only=True) as tx:
-        TaskTransaction(tx, table.journal.dialect, table.namespace).prefer_indexes()
+        _prefer_indexes(tx, table)
         rows = tx.execute(
             "SELECT id, server, seen_at, (SELECT COUNT(*) FROM palm_tasks WHERE namespace = worker.namespace "
             "AND server = worker.server AND state = 'running' AND dispatcher = worker.id) "
@@ -156,3 +156,9 @@ def _newest(table: TaskTable, tx: Transaction, server: str, name: str, state: st
         [table.namespace, server, *[name] * bool(name), time.time(), state, state, before],
     )
     return first_column(rows)
+
+
+def _prefer_indexes(tx: Transaction, table: TaskTable) -> None:
+    """Apply the hint although the journal has joined a transaction, which is that of the admin's own request."""
+    if table.journal.dialect == "postgresql":
+        tx.defer(str(PREFER_INDEXES))
