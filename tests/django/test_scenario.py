@@ -1,6 +1,7 @@
 """The example's scenario runs Django's task worker in both worlds."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -54,7 +55,9 @@ def test_both_worlds_agree(project, verdict):
     replace(project / "scenario.py", "def migrate", "def orders(random):\n    return range(5)\n\n\ndef migrate")
     replace(project / "crash.yaml", "payload: numbers", 'payload: "scenario.py:orders"')
     if verdict == "broken":
-        replace(project / "shop/tasks.py", "retries=5, backoff=1, retry_on=OUTAGES", "at_most_once=True")
+        tasks = project / "shop/tasks.py"  # the previous release's example has other options there
+        [decorator] = re.findall(r"@task.*\ndef send_receipt", tasks.read_text())
+        replace(tasks, decorator, "@task(at_most_once=True)\ndef send_receipt")
         replace(project / "shop/tasks.py", "    send_mail(", "    time.sleep(3)\n    send_mail(")
         replace(project / "scenario.py", ".using(after=[charge.enqueue(order.id)])", "")
     ended = simulate(project, "--compare")

@@ -199,6 +199,10 @@ print("stored")
 REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", id=7)'
 TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
 LONG_CRON = 'client.every("0," * 500 + "0 * * * *", "shop.clean")'
+SEARCHES_OF_EXAMPLES = tuple(
+    f"tests/{file}::test_example_passes_the_default_search"
+    for file in ("django/test_scenario.py", "manual/test_web_service.py")
+)
 
 BREAKS = {
     "members only": Break(
@@ -284,7 +288,7 @@ BREAKS = {
     ),
     "new faults": Break(
         "Searches now refuse requests and lose their replies",
-        failing_tests=(fixed_model("Bank"), fixed_model("Queue")),
+        failing_tests=(fixed_model("Bank"), fixed_model("Queue"), *SEARCHES_OF_EXAMPLES),
         programs=(Program(stricter_tests.DROPPED_ERROR, before="holds", now="BROKEN  refused at"),),
     ),
     "blind tests": Break(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.manual import runners
-from tests.released.manual.breaks import BREAKS
+from tests.released.manual.breaks import BREAKS, SEARCHES_OF_EXAMPLES
 from tests.released.manual.interface import exists
 from tests.released.trees import PREVIOUS, tree_of
 from tests.support.pages import code_blocks
@@ -37,7 +37,13 @@ def test_examples_that_the_working_tree_has_changed_still_work(checkout: Path, m
     assert failed <= INTENDED_FAILURES, output
 
 
-@pytest.mark.parametrize("test", sorted(INTENDED_FAILURES))
+@pytest.mark.parametrize(
+    "test",
+    [
+        pytest.param(test, marks=[pytest.mark.long, pytest.mark.timeout(900)]) if test in SEARCHES_OF_EXAMPLES else test
+        for test in sorted(INTENDED_FAILURES)
+    ],
+)
 def test_example_with_an_intended_break_fails(checkout: Path, test: str) -> None:
     failed, output = runners.run(checkout, [test])
     assert failed == {test}, output
