@@ -101,13 +101,9 @@ def test_service_answers_through_the_gateway(running, tmp_path, postgres_url):
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)  # the check makes over a thousand runs
-@pytest.mark.parametrize(
-    ("command", "summary"),
-    [
-        ("check", "0 errors, 0 questions. Checked 6 of 6 functions."),
-    ],
-)
-def test_command_for_ci_passes(command, summary, running, tmp_path):
-    process = start(command_with(f"palm {command}"), tmp_path, running)
+def test_command_for_ci_passes(running, tmp_path):
+    process = start(command_with("palm check"), tmp_path, running)
     output = process.communicate()[0]
-    assert process.returncode == 0 and summary in output, output
+    assert process.returncode == 0, output
+    # The previous release's example also has accepted findings.
+    assert re.search(r"\b0 errors, 0 questions(, 2 accepted)?\. Checked 6 of 6 functions", output), output
