@@ -36,13 +36,15 @@ def detect_delimiter(
         columns: The names of the columns, if the file has no header.
         fields: The names that the function or `types=` expects in the header.
     """
+    candidates = [delimiter for delimiter in DELIMITERS if delimiter in sample or delimiter == ","]
+    if candidates == [","]:
+        return ","
     lines = io.StringIO(sample, newline="").readlines()
     tables = {
         delimiter: [
             row for row, _ in _records(lines, delimiter, is_padded=True) if not row or "".join(row).strip(BLANK)
         ]
-        for delimiter in DELIMITERS
-        if delimiter in sample or delimiter == ","
+        for delimiter in candidates
     }
     tables = {delimiter: rows if is_complete else rows[:-1] or rows for delimiter, rows in tables.items() if rows}
     widths = {delimiter: len(columns or rows[0]) for delimiter, rows in tables.items()}
