@@ -73,10 +73,11 @@ from palm.named_jobs.source_records import select_records
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Transaction
 
-CHUNK_MESSAGES = 2048
+CHUNK_MESSAGES = 4096
 CHUNK_BYTES = 1 << 20
 """The maximum messages and bytes in one stored chunk of inputs. Small chunks keep restarts fast, because a restarted
-job must read a whole chunk even if only one message in the chunk is unfinished.
+job must read a whole chunk even if only one message in the chunk is unfinished. Large ones make
+blocks cheaper, because each has a fixed cost.
 """
 
 _COUNT_VIOLATIONS = """SELECT count(*) FROM sqlite_master AS t, pragma_foreign_key_check(t.name)
