@@ -150,6 +150,15 @@ def test_only_numbers_that_rarely_repeat_lose_their_dictionary() -> None:
     assert [group.column(index).has_dictionary_page for index in range(6)] == [False] * 3 + [True] * 3
 
 
+@pytest.mark.parametrize("arrow_type", [pa.int32(), pa.uint64(), pa.timestamp("ns", "UTC")], ids=str)
+@pytest.mark.parametrize(("starts", "has_dictionary"), [((200, 0, 100), False), ((200, 0, 200), True)])
+def test_ids_lose_their_dictionary_in_any_order_of_blocks(arrow_type, starts, has_dictionary) -> None:
+    tables = [pa.table({"id": pa.array(range(start, start + 100), arrow_type)}) for start in starts]
+    write_tables(file := io.BytesIO(), tables[0].schema, [*tables, tables[0].slice(0, 0)])
+    assert pq.ParquetFile(file).metadata.row_group(0).column(0).has_dictionary_page == has_dictionary
+    assert pq.read_table(file) == pa.concat_tables(tables)
+
+
 def test_small_tables_share_a_row_group() -> None:
     tables = [pa.table({"id": [number] * 10}) for number in range(100)]
     write_tables(file := io.BytesIO(), tables[0].schema, tables)
