@@ -60,7 +60,7 @@ def add_default_journal_option(parser: argparse._ActionsContainer, default: str 
         "--journal",
         default=default,
         metavar="URL",
-        help="journal database (default: $PALM_JOURNAL, then a SQLite file in ~/.local/state/palm)",
+        help="journal database (default: $PALM_JOURNAL; for named jobs, then a SQLite file in ~/.local/state/palm)",
     )
 
 

@@ -16,5 +16,5 @@ class WeakTestWarning(UserWarning):
       cache at the start of the test, but do not reset a server's state there, because naming it keeps it shared.
     - An instance got no work, or no fault touched a message.
     - The two versions of an upgrade never ran at the same time.
-    - A server had effects that the simulator cannot intercept.
+    - A run had too many steps or file reads to try them all, or a module started a thread on import.
     """

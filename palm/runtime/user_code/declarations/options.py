@@ -254,8 +254,8 @@ def function(
         at_most_once: Never rerun a message that may already have run. A message that may already have run fails with
             `FateUnknown` instead. This option affects every job that has the function on its route.
         concurrency: How many messages one instance processes at once. By default, `def` functions run one at a
-            time and coroutines have no limit. With a concurrency above 1, a `def` function runs in threads and must be
-            thread-safe.
+            time, and coroutines run any number of calls and up to 100 tasks. With a concurrency above 1, a `def`
+            function runs in threads and must be thread-safe.
         batch: Call the function with a list of up to this many payloads. The function returns a list with one item per
             payload: a result, None, a list of results, or an exception. Raising an exception fails the whole batch.
         bisect: If a batch raises, run it again in halves, until each error belongs to one message. This uses no
