@@ -467,8 +467,9 @@ class WaitingMachine(RuleBasedStateMachine):
         uses_fast_path=st.booleans(),
         quick_calls=st.lists(KEYS, max_size=6),
         ahead=st.sampled_from([1, 4, 0]),
+        is_first_slow=st.sampled_from([True, False]),
     )
-    def begin(self, uses_fast_path: bool, quick_calls: list[bytes], ahead: int) -> None:
+    def begin(self, uses_fast_path: bool, quick_calls: list[bytes], ahead: int, is_first_slow: bool) -> None:
         self.client = Client()
         self.client.uses_fast_path = uses_fast_path
         self.workers: dict[Peer, Worker] = {}
@@ -486,6 +487,10 @@ class WaitingMachine(RuleBasedStateMachine):
                 self.finish(index)
         if ahead:  # later, the client rarely finds the other instances idle
             self.call_after_other_clients(b"a", ahead, is_progressing=ahead > 1)
+        elif is_first_slow:
+            self.call(b"a")
+            self.wait(12, is_progressing=False)
+            self.call(b"a")
 
     def react(self, effects: list[Effect]) -> None:
         for effect in effects:

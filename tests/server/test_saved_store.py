@@ -128,8 +128,6 @@ class Restarts(RuleBasedStateMachine):
     def crash_one_and_stop_the_others(self, is_leader: bool, gap_s: float) -> None:
         """The crashed instance stays registered, and may still be the leader."""
         victim = next(one for one in self.instances if one.serving and one.serving.election.is_leader == is_leader)
-        if is_leader:
-            reach("the others stop after their leader has crashed")
         self.sim.cluster.crash(victim)
         self.sim.run(gap_s)
         self.shelf.stop(instance for instance in self.instances if instance is not victim)
@@ -192,11 +190,7 @@ class Restarts(RuleBasedStateMachine):
 
 
 TestRestarts = Restarts.TestCase
-TestRestarts.pytestmark = [
-    pytest.mark.reaches(
-        "the others stop after their leader has crashed", "all instances crash while an outdated copy exists"
-    )
-]
+TestRestarts.pytestmark = [pytest.mark.reaches("all instances crash while an outdated copy exists")]
 TestRestarts.settings = settings(
     max_examples=scaled(50),
     stateful_step_count=5,
@@ -204,6 +198,19 @@ TestRestarts.settings = settings(
     suppress_health_check=list(HealthCheck),
     phases=[Phase.generate],
 )
+
+
+@pytest.mark.parametrize("kind", [Plain, Parallel])
+@pytest.mark.parametrize("gap_s", [0, 2])
+def test_data_survives_if_the_others_stop_after_their_leader_has_crashed(kind, gap_s) -> None:
+    """The model's few examples may miss this step."""
+    machine = Restarts()
+    try:
+        machine.begin(seed=1, count=3, kind=kind, shares_folder=False, is_local=False)
+        machine.crash_one_and_stop_the_others(is_leader=True, gap_s=gap_s)
+        assert machine.shelf.store.increment("n") == 3
+    finally:
+        machine.teardown()
 
 
 def test_memory_only_server_overrides_the_default_of_a_durable_simulation() -> None:
