@@ -41,15 +41,14 @@ class _Plan(Struct):
     cost: CostEstimate
     stats: FunctionStats
     prepared: _Prepared | None = None
-    """The call object and callbacks for running the next message. They are created in advance, just after the previous
-    result has been sent, so that creating them adds no latency.
+    """The objects for running the next message. They are created in advance, just after the previous result has been
+    sent, so that creating them adds no latency. They must not refer to the plan, because the cycle would keep the
+    results in `table` until the garbage collector runs.
     """
 
 
-_Prepared = tuple[PlainCall, Iterator[Any], Callable[[list[Any]], None]]
-"""A tuple of three objects for one call: a `PlainCall` that has no message yet, the generator that will run the
-message, and the `done` callback to pass to the executor.
-"""
+_Prepared = tuple[PlainCall, Iterator[Any]]
+"""A `PlainCall` that has no message yet, and the generator that will run the message."""
 
 
 class IdleFastPath:
@@ -89,7 +88,7 @@ class IdleFastPath:
         invoke_id = self._node.begin_unrecorded(plan.table, peer, batch, now)
         if invoke_id is None:
             return False
-        call, outcomes, done = plan.prepared or self._prepare(plan, batch.header)
+        call, outcomes = plan.prepared or self._prepare(plan, batch.header)
         plan.prepared, self._unrecorded, work = None, call, call.work
         work.batch = batch
         work.expires = expires = None if batch.remaining is None else now + batch.remaining
@@ -97,12 +96,12 @@ class IdleFastPath:
         if self._driver.instrument is not None:
             self._driver.instrument.step(now, BatchReceived(peer, batch), [call.effect])
         plan.stats.in_flight += 1
-        plan.queue.context.executor.execute(plan.queue.name, next, (outcomes,), done)
+        plan.queue.context.executor.execute(plan.queue.name, next, (outcomes,), partial(self._done, plan, call))
         return True
 
     def _prepare(self, plan: _Plan, header: Header) -> _Prepared:
         call = PlainCall(plan.queue, Invoke(0, Batch(header, 0, (0,), []), None))
-        return call, plan.queue.runner.run_each(call, call.work, (0,)), partial(self._done, plan, call)
+        return call, plan.queue.runner.run_each(call, call.work, (0,))
 
     def _plan(self, header: Header) -> _Plan | None:
         function, invoker = header.target.function, self._scheduler.invoker

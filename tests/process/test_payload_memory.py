@@ -143,6 +143,14 @@ def test_worker_frees_payloads(served: Served, server: str, function: str) -> No
     assert_none(cycles_of(client, server))
 
 
+def test_idle_worker_frees_the_last_result_of_a_client_that_has_left(served: Served) -> None:
+    """The worker has prepared the client's next call, which never comes."""
+    with palm.Client(**served.options) as client:
+        for _ in range(5):
+            client.call("paths.plain", OK)
+    assert_none(cycles_of(served.client, "paths"))
+
+
 @pytest.mark.parametrize("function", ["plain", "coroutine", "process", "batch", "retries", "async_timeout"])
 def test_tasks_free_payloads(served: Served, function: str) -> None:
     client, route = served.client, f"guarded.{function}"
