@@ -413,6 +413,26 @@ def test_supervisor_forwards_signals_to_its_only_worker(tmp_path: Path) -> None:
         assert supervisor.process.poll() is None
 
 
+def test_idle_server_runs_a_handler_whose_signal_does_not_interrupt_the_main_thread(tmp_path: Path) -> None:
+    """The same happens by chance if a signal arrives just before the main thread begins to wait."""
+    path = tmp_path / "server.py"
+    path.write_text(
+        "import os, signal, threading, palm\n"
+        "signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b'handled\\n'))\n"
+        "def signal_this_thread():\n"
+        f"    open({str(tmp_path / 'fifo')!r}).read()\n"
+        "    signal.raise_signal(signal.SIGUSR1)\n"
+        "class S(palm.RegisteredServer):\n"
+        "    def f(self, message) -> None: threading.Thread(target=signal_this_thread).start()\n"
+    )
+    os.mkfifo(tmp_path / "fifo")
+    with forking_cluster() as real_cluster, Client(real_cluster.endpoint) as client:
+        server = real_cluster.serve(script=str(path))
+        client.call("s.f", b"")
+        (tmp_path / "fifo").write_text("")
+        server.wait_for("handled")
+
+
 def test_invalid_option_exits_with_2() -> None:
     completed = palm("run", LETTERS, "--workers", "0")
     assert completed.returncode == 2 and b"not a number from 1 to 1024" in completed.stderr

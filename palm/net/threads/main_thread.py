@@ -40,10 +40,21 @@ class MainThread:
         self._exit_now = exit_now
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_free = threading.Event()
+        self.wake_work: Callable[[], None] = lambda: None
+        """Called by `wake`. Work that waits on a queue of its own sets this."""
 
     def begin(self, work: Callable[[], None]) -> None:
         """Run `work` on the main thread, after all work that was submitted earlier. May be called from any thread."""
         self._queue.put(work)
+
+    def wake(self) -> None:
+        """Make an idle main thread run the handlers of pending signals. Call this method on the event loop.
+
+        A signal does not interrupt a wait if it reaches another thread, or arrives just before the wait.
+        """
+        self.wake_work()
+        if self._queue.empty():
+            self.begin(lambda: None)
 
     async def call(self, function: Callable[[], T]) -> T:
         """Run `function` on the main thread, and await its result or exception."""
@@ -100,8 +111,9 @@ class Signals:
     native code.
     """
 
-    def __init__(self, numbers: Iterable[signal.Signals]) -> None:
+    def __init__(self, numbers: Iterable[signal.Signals], main: MainThread) -> None:
         """Install the signal handlers. Must be called on the main thread."""
+        self._main = main
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_reader.setblocking(False)
         self._wakeup_writer.setblocking(False)
@@ -119,8 +131,10 @@ class Signals:
 
         def read() -> None:
             for number in self._wakeup_reader.recv(4096):
-                if number in self._previous_handlers:  # other signals belong to user code
+                if number in self._previous_handlers:
                     handle(number)
+                else:  # the signal belongs to user code
+                    self._main.wake()
 
         asyncio.get_running_loop().add_reader(self._wakeup_reader, read)
 
