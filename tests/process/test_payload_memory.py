@@ -7,7 +7,7 @@ import gc
 import tempfile
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ from tests.gateway.conftest import Served as Gateway
 from tests.gateway.test_grpc import Stub, address, message
 from tests.gateway.test_stream import WebSocketClient
 from tests.support import garbage, payload_paths
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, wait_until
 from tests.support.forking_cluster import forking_cluster
 from tests.support.garbage import PAYLOAD_BYTES, cycles_with_payloads
 from tests.support.payload_paths import SLOW_S
@@ -177,11 +177,27 @@ def submit(client, payloads, route: str, timeout: float | None = None, **options
     return client.submit(client.job(payloads, route, **options), timeout=timeout)
 
 
+def wait_for_jobs_to_be_freed(client: palm.Client | palm.AsyncClient) -> None:
+    """A job that kept a raised error would keep its traceback, and thereby the iterator whose deletion ends the job."""
+    wait_until(lambda: not client._core.jobs, 10, lambda: f"{len(client._core.jobs)} jobs remain")
+
+
+def raise_first_error(outcomes: Iterator[palm.Outcome]) -> None:
+    for outcome in outcomes:
+        if outcome.error:
+            try:
+                raise outcome.error
+            finally:
+                del outcome
+
+
 def send_with_client(client: palm.Client, how: str, route: str, payload: bytes, options: dict) -> None:
     if how in ("call", "stream"):
         attempt(getattr(client, how), route, payload, **options)
     elif how == "outcomes":
         attempt(submit(client, [payload] * 2, route, **options).outcomes)
+    elif how == "raised outcome":
+        attempt(raise_first_error, submit(client, [payload] * 2, route, **options).outcomes())
     elif how == "errors as results":
         attempt(submit, client, [payload] * 2, route, errors="yield", **options)
     elif how == "unread stream":
@@ -192,13 +208,19 @@ def send_with_client(client: palm.Client, how: str, route: str, payload: bytes, 
 
 @pytest.mark.parametrize("middleware", [[], [around]], ids=["plain", "middleware"])
 @pytest.mark.parametrize(
-    "how", ["call", "stream", "unread stream", "list", "iterator", "outcomes", "errors as results"]
+    "how", ["call", "stream", "unread stream", "list", "iterator", "outcomes", "raised outcome", "errors as results"]
 )
 def test_client_frees_payloads(served: Served, how: str, middleware: list) -> None:
     with palm.Client(**served.options, middleware=middleware) as client:
         for case in CASES:
             send_with_client(client, how, *case)
+        wait_for_jobs_to_be_freed(client)
         assert_none(cycles_with_payloads())
+
+
+async def twice(payload: bytes) -> AsyncIterator[bytes]:
+    yield payload
+    yield payload
 
 
 async def send_with_async_client(client: palm.AsyncClient, how: str, route: str, payload: bytes, options: dict) -> None:
@@ -210,21 +232,25 @@ async def send_with_async_client(client: palm.AsyncClient, how: str, route: str,
                 await client.call(route, payload, **options)
         elif how == "task":
             await (await client.enqueue(route, payload)).result(timeout=SLOW_S)
-        elif how == "list":
-            [result async for result in submit(client, [payload] * 2, route, **options)]
+        elif how in ("list", "async iterator"):
+            source = [payload] * 2 if how == "list" else twice(payload)
+            [result async for result in submit(client, source, route, **options)]
         else:
             async with asyncio.timeout(SLOW_S / 4 if how == "cancelled stream" else None):
                 [result async for result in client.stream(route, payload, **options)]
 
 
 @pytest.mark.parametrize("middleware", [[], [around]], ids=["plain", "middleware"])
-@pytest.mark.parametrize("how", ["call", "cancelled call", "stream", "cancelled stream", "list", "task"])
+@pytest.mark.parametrize(
+    "how", ["call", "cancelled call", "stream", "cancelled stream", "list", "async iterator", "task"]
+)
 def test_async_client_frees_payloads(served: Served, how: str, middleware: list) -> None:
     async def main() -> list[str]:
         async with palm.AsyncClient(**served.options, middleware=middleware) as client:
             for case in CASES:
                 await send_with_async_client(client, how, *case)
             await client.call("paths.plain", b"slow")
+            await asyncio.to_thread(wait_for_jobs_to_be_freed, client)
             return cycles_with_payloads()
 
     assert_none(asyncio.run(main()))

@@ -157,7 +157,11 @@ class ResultBuffer:
             return None
         index = self._index
         self._index = index + 1
-        return self._sequences[index], self._values[index]
+        value = self._values[index]
+        if isinstance(value, PalmError):
+            # Once raised, the error holds the caller's frames. It would keep their iterator, and so the job, for ever.
+            self._values[index] = None  # type: ignore[index]  # a batch with errors is a list
+        return self._sequences[index], value
 
     def pop_chunk(self) -> Chunk | None:
         """Return the next batch of outcomes, or None. This method does not count the returned outcomes as consumed, so

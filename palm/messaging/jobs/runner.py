@@ -454,7 +454,7 @@ class JobRunner:
             self.error = error
         if self._feed is not None:
             self._feed.stop()
-            self._feed = None  # breaks a reference cycle, so that a dropped job is freed at once
+        self._feed = self._make_feed = None  # breaks reference cycles, so that a dropped job is freed at once
         self.counts.refresh(self.engine, self.number)
         self.has_ended = True
         if self._failure_log is not None:
