@@ -143,7 +143,7 @@ class Counter(palm.RegisteredServer):
 def test_delay_while_a_connection_is_prepared_adds_no_outcome(tmp_path):
     require("postgres")
     (tmp_path / "server.py").write_text(ENQUEUING_SERVER)
-    assert_skipped_delays_add_no_outcome(tmp_path, 20)
+    assert_skipped_delays_add_no_outcome(tmp_path, 18)  # nine statements prepare each of two connections
 
 
 def assert_skipped_delays_add_no_outcome(tmp_path, least_skipped):
