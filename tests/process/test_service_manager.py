@@ -144,9 +144,11 @@ def test_health_reports_whether_local_instances_accept_messages(
         nothing = (1, "no server is running on this machine (only processes with your user and TMPDIR are found)\n")
         assert health() == nothing
         unit = made.serve(*WITHOUT_CHILD, script=script)
-        assert health("unit")[0] == 0 and health()[1].endswith("takes messages\n")
+        wait_until(lambda: health("unit")[0] == 0, 30, lambda: health("unit")[1])  # probes begin after "serves at"
+        assert health()[1].endswith("takes messages\n")
         assert health("other")[1].startswith("no instance of other is running")
         unit.process.send_signal(signal.SIGSTOP)
+        wait_until(lambda: psutil.Process(unit.pid).status() == psutil.STATUS_STOPPED, 30, lambda: "it has not stopped")
         assert "does not answer within 0.2 s" in health("--timeout", "0.2")[1]
         unit.process.send_signal(signal.SIGCONT)
         call = made.start("call", "unit.here", str(tmp_path / "go"))
