@@ -245,10 +245,9 @@ class Connection:
         self._keepalive = asyncio.get_running_loop().call_later(KEEPALIVE_S, self._keep_alive)
 
     async def _run_job(self, number: int, begin: wire.Begin, reservation: Reservation) -> None:
-        job, wait = await self._client.start_job(number, begin, self._outgoing.put_nowait, reservation)
-        self._jobs[number] = job
+        job = self._jobs[number] = await self._client.start_job(number, begin, self._outgoing.put_nowait, reservation)
         try:
-            await job.run(wait, partial(error_for, self._scopes))
+            await job.run(partial(error_for, self._scopes))
         finally:
             del self._jobs[number]
             job.stop()
