@@ -178,7 +178,7 @@ def submit(client, payloads, route: str, timeout: float | None = None, **options
 
 
 def wait_for_jobs_to_be_freed(client: palm.Client | palm.AsyncClient) -> None:
-    """A job that kept a raised error would keep its traceback, and thereby the iterator whose deletion ends the job."""
+    """A job that stores a raised error is never freed, because the error's traceback refers to the job's iterator."""
     wait_until(lambda: not client._core.jobs, 10, lambda: f"{len(client._core.jobs)} jobs remain")
 
 

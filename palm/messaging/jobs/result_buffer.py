@@ -159,7 +159,8 @@ class ResultBuffer:
         self._index = index + 1
         value = self._values[index]
         if isinstance(value, PalmError):
-            # Once raised, the error holds the caller's frames. It would keep their iterator, and so the job, for ever.
+            # Remove the error from the buffer. Once it is raised, its traceback refers to the caller's iterator, and
+            # the job is freed only when that iterator is garbage-collected.
             self._values[index] = None  # type: ignore[index]  # a batch with errors is a list
         return self._sequences[index], value
 

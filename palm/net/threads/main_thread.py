@@ -41,7 +41,7 @@ class MainThread:
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_free = threading.Event()
         self.wake_work: Callable[[], None] = lambda: None
-        """Called by `wake`. Work that waits on a queue of its own sets this."""
+        """A callback for `wake`. The executor sets it, because it makes the main thread wait on a different queue."""
 
     def begin(self, work: Callable[[], None]) -> None:
         """Run `work` on the main thread, after all work that was submitted earlier. May be called from any thread."""
