@@ -199,12 +199,39 @@ print("stored")
 REUSED_ID = 'client.enqueue("shop.charge", id=7), client.enqueue("shop.refund", id=7)'
 TWO_TIMES = 'client.every("@daily", "shop.clean"), client.every("@hourly", "shop.clean")'
 LONG_CRON = 'client.every("0," * 500 + "0 * * * *", "shop.clean")'
+ITERATOR_DROPPED_AFTER_ERROR = """
+import palm
+from palm.testing import simulate
+
+class Text(palm.RegisteredServer):
+    @palm.rpc
+    def number(self, text: str) -> int:
+        return int(text)
+
+def read(results):
+    for _ in results:
+        pass
+
+with simulate(Text, name="text", seed=1) as sim:
+    client = sim.client()
+    job = client.job([{"text": "x"}] + [{"text": "1"}] * 99, "text.number", window=2)
+    try:
+        read(client.submit(job))
+    except palm.MessageFailed:
+        pass
+    sim.run(5)
+    print("cancelled" if job.ledger.cancelled else "not stopped")
+"""
 SEARCHES_OF_EXAMPLES = tuple(
     f"tests/{file}::test_example_passes_the_default_search"
     for file in ("django/test_scenario.py", "manual/test_web_service.py")
 )
 
 BREAKS = {
+    "dropped iterators": Break(
+        "A dropped iterator always cancels its job",
+        programs=(Program(ITERATOR_DROPPED_AFTER_ERROR, before="not stopped", now="cancelled"),),
+    ),
     "members only": Break(
         "now encrypt their connections and admit only members",
         programs=(Program(safer_servers.ADVERTISED_SERVER, before="open", now="members"),),
