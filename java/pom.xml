@@ -2,7 +2,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.palm</groupId>
   <artifactId>palm-java</artifactId>
-  <version>0.17.0</version>
+  <version>0.17.1-SNAPSHOT</version>
   <name>PALM for Java</name>
   <description>A library for writing PALM servers and clients in Java.</description>
   <licenses><license><name>Apache-2.0</name></license></licenses>

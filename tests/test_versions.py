@@ -10,7 +10,7 @@ import pytest
 from packaging.version import Version
 
 from palm.core.release import OLDEST_PEER, RELEASE
-from tests.released.trees import COMMITS
+from tests.released.trees import COMMITS, SAME_MINOR
 
 ROOT = Path(__file__).parents[1]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -38,7 +38,7 @@ def test_changelog_dates_every_earlier_release_and_names_its_commit() -> None:
     sections = [re.fullmatch(r"([\d.]+) \((\S+), commit (\w+)\)", heading).groups() for heading in EARLIER_HEADINGS]
     rows = re.findall(r"(?m)^\| ([\d.]+) \| (\S+) \| (\w+) \|$", CHANGELOG.partition(f"\n## {TABLE_HEADING}\n")[2])
     releases = (sections + rows)[::-1]
-    expected = [(version, commit[:7]) for version, commit in COMMITS.items()]
+    expected = [(version, commit[:7]) for version, commit in (COMMITS | SAME_MINOR).items()]
     assert TABLE_HEADING == "Earlier releases"
     assert [(version, commit[:7]) for version, _, commit in releases] == expected
     days = [date.fromisoformat(day) for _, day, _ in releases]

@@ -10,7 +10,7 @@
   <artifactId>shop</artifactId>
   <version>1</version>
   <properties>
-    <palm.version>0.17.0</palm.version>
+    <palm.version>0.17.1-SNAPSHOT</palm.version>
   </properties>
   <dependencies>
     <dependency>

@@ -2,7 +2,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.palm</groupId>
   <artifactId>palm-junit</artifactId>
-  <version>0.17.0</version>
+  <version>0.17.1-SNAPSHOT</version>
   <name>PALM for JUnit</name>
   <description>Runs server classes in PALM's simulator, with faults and a seed.</description>
   <licenses><license><name>Apache-2.0</name></license></licenses>
@@ -15,7 +15,7 @@
     <dependency>
       <groupId>io.palm</groupId>
       <artifactId>palm-java</artifactId>
-      <version>0.17.0</version>
+      <version>0.17.1-SNAPSHOT</version>
     </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-RELEASE = "0.17.0"
+RELEASE = "0.17.1.dev0"
 """The version in `pyproject.toml`. The installed metadata would be wrong once the package is upgraded on disk."""
 
 OLDEST_PEER = "0.16.0"

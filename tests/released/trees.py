@@ -32,8 +32,10 @@ COMMITS = {
     "0.15.0": "7a91420c",
     "0.16.0": "7f0e7223",
 }
+SAME_MINOR = {"0.17.0": "fbe775b3"}
+"""The releases from which the working tree differs only in the last number. It has their formats and their promise."""
 RELEASES = list(COMMITS.values())
-"""The commits of all releases, oldest first. The stored data of each must open."""
+"""The commits of all other releases, oldest first. The stored data of each must open."""
 PREVIOUS = RELEASES[-1]
 """The only release whose programs must keep working, and whose processes run beside the working tree's."""
 

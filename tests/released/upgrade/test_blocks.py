@@ -8,14 +8,14 @@ from contextlib import closing
 
 import pytest
 
-from tests.released.trees import PREVIOUS, copy_for_release, released
+from tests.released.trees import PREVIOUS, SAME_MINOR, copy_for_release, released
 from tests.released.upgrade import quick_job
 from tests.released.upgrade.quick_job import REFUSED, ROWS
 from tests.support.cluster import cluster
 
 __all__ = ["released"]  # a fixture
 
-pytestmark = pytest.mark.parametrize("release", [PREVIOUS])
+against_previous = pytest.mark.parametrize("release", [PREVIOUS])
 
 WAIT_S = 240
 
@@ -62,6 +62,7 @@ def job(released, tmp_path):
         yield Job(deployment, tmp_path, released)
 
 
+@against_previous
 def test_previous_release_refuses_a_job_with_blocks_and_shows_no_wrong_rows(job):
     job.serve("new")
     job.begin("new")
@@ -76,6 +77,7 @@ def test_previous_release_refuses_a_job_with_blocks_and_shows_no_wrong_rows(job)
     job.finish("new")
 
 
+@against_previous
 @pytest.mark.long
 @pytest.mark.parametrize(("first_client", "worker"), [("old", "new"), ("new", "old")])
 def test_job_stays_row_by_row_if_the_previous_release_began_it_or_serves_it(job, first_client, worker):
@@ -85,4 +87,16 @@ def test_job_stays_row_by_row_if_the_previous_release_began_it_or_serves_it(job,
     job.finish("new")
 
     assert not job.is_marked()
+    assert job.do("old", "outcomes") == job.do("new", "outcomes")
+
+
+@pytest.mark.parametrize("release", SAME_MINOR.values())
+@pytest.mark.parametrize(("first", "second"), [("old", "new"), pytest.param("new", "old", marks=pytest.mark.long)])
+def test_releases_with_blocks_continue_each_others_jobs(job, first, second):
+    job.serve(first)
+    job.begin(first)
+
+    job.finish(second)
+
+    assert job.is_marked()
     assert job.do("old", "outcomes") == job.do("new", "outcomes")
