@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections import Counter
 from typing import Callable, Literal
 
 from palm.core.text.printable import log_text
 from palm.errors import PalmError
 from palm.messaging.core import ClientCore
+from palm.named_jobs.monitor import Monitor
 from palm.named_jobs.progress import JobStopped
 
 Role = Literal["reader", "sender", "helper", "outbox", "iterator"]
@@ -27,7 +27,7 @@ class JobThreads:
     def __init__(self, core: ClientCore, job_name: str) -> None:
         self._world = core.world
         self._job_name = job_name
-        self.changed = threading.Condition()
+        self.changed = Monitor()
         """The run's only lock. Hold it while changing anything that another thread waits for, and notify afterwards."""
         self.running = Counter[Role]()
         """The number of threads of each role that have not ended."""
@@ -89,7 +89,7 @@ class JobThreads:
         with self.changed:
             # Always use a timeout: the simulator forbids an unlimited wait on the thread that reads a job's payloads.
             wait_s = FOREVER_S if timeout_s is None else timeout_s
-            has_happened = bool(self.changed.wait_for(lambda: self.is_stopping or is_done(), wait_s))
+            has_happened = self.changed.wait_for(lambda: self.is_stopping or is_done(), wait_s)
         if self.is_stopping:
             raise JobStopped
         return has_happened
