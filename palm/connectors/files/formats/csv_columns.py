@@ -10,7 +10,7 @@ import re
 from collections import deque
 from contextlib import suppress
 from datetime import date, datetime, time
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from enum import Enum
 from itertools import chain, compress
 from types import GenericAlias
@@ -229,7 +229,7 @@ class ColumnParser:
             return Column(cells, str)
         has_padded_nulls = self._options.nulls and not self.nulls.isdisjoint(map(str.strip, cells))
         if self._shortcut and not has_padded_nulls:
-            with suppress(ValueError):
+            with suppress(ValueError, InvalidOperation):
                 if column := self._shortcut(cells):
                     return self._with_class(column)
         if not self.missing_words.isdisjoint(cells):
@@ -247,7 +247,7 @@ class ColumnParser:
         return Column(_convert_all(column.values, self._cls, strict=True))
 
     def _choose_shortcut(self, field: Field) -> Callable[[Sequence[str]], Column | None] | None:
-        """Return a function for the usual spellings. For any others, it returns None or raises ValueError."""
+        """Return a function for the usual spellings. For any others, it returns None or raises."""
         if self.number_class:
             return self._parse_numbers
         if self._kind in ("", "json"):
@@ -268,7 +268,8 @@ class ColumnParser:
         may_have_three_decimals = "." in text and (not is_harmless or b".000" in encoded.translate(_DIGITS_AS_ZEROS))
         if may_have_three_decimals and _THREE_DECIMALS.search(text) and self._has_thousands_dot(text):
             return None
-        numbers = _convert_all(cells, cls, strict=False)  # rejects leading zeros
+        # msgspec rejects leading zeros. For decimals, it only calls their class, but takes almost twice as long.
+        numbers = list(map(Decimal, cells)) if cls is Decimal else _convert_all(cells, cls, strict=False)
         if self._is_inferred and max(max(numbers), -min(numbers)) >= EXACT_LIMITS[self._kind]:
             return None
         return Column(numbers, cls)

@@ -32,6 +32,8 @@ _MAX_WIDE_BATCH_ROWS = 32_768
 """The same for wide tables, whose chunks may be larger."""
 _MIN_WIDE_COLUMNS = 16
 """This decides where chunks end, so read `chunks.parquet_chunk_bytes` before changing it."""
+_MAX_ENCODED_ROWS = 4096
+"""The most rows that are converted to JSON at once. Each call of pyarrow costs as much as hundreds of values."""
 _MAX_ENCODED_BYTES = 4 << 20
 """The rows of a larger batch are encoded one by one, so that their JSON is not in memory all at once."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
@@ -170,7 +172,7 @@ class ParquetRows:
 
     def _encode_rows(self) -> Iterator[list[Any]]:
         """Yield runs of payloads. An `Unreadable` is a run of its own."""
-        for batch in self._batches(_BATCH_ROWS, _BATCH_BYTES):
+        for batch in self._batches(_MAX_ENCODED_ROWS, _BATCH_BYTES):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)

@@ -55,7 +55,7 @@ def _leaves(path: str, values: Any, is_item: bool) -> Iterator[tuple[str, Any, b
 
 def _may_repeat(values: Any) -> bool:
     """Whether a dictionary may make the file smaller. It does unless nearly all values differ."""
-    if types.is_float32(values.type) or types.is_float64(values.type):
+    if types.is_float32(values.type) or types.is_float64(values.type) or types.is_decimal128(values.type):
         sample = values.slice(0, _SAMPLE_VALUES)
         return len(sample.unique()) <= _MAX_DISTINCT_SHARE * len(sample)
     if (types.is_integer(values.type) or types.is_timestamp(values.type)) and len(values) > 1:
