@@ -430,18 +430,14 @@ class FileConnector(Connector):
         return True
 
     @property
-    def _palm_takes_tables(self) -> bool:
-        """Whether this is an open sink that has `_palm_write_tables`."""
+    def _palm_takes_blocks(self) -> bool:
+        """Whether this is an open sink that has `_palm_write_blocks`."""
         return False
 
-    def _palm_table_schema(self, sample: Callable[[], Output]) -> bytes | None:
-        """Return the serialized Arrow schema that such a sink has, or that it will probably get, given some results."""
-        return None
+    def _palm_write_blocks(self, output: Output, blocks: Sequence[tuple[int, bytes]]) -> bool:
+        """Like `write`, with the `data` of flat `ResultBlock`s to insert before the results with these indexes.
 
-    def _palm_write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
-        """Like `write`, with Arrow streams to insert before the results with these indexes.
-
-        Returns False, and changes nothing, unless all streams have the schema that the other results lead to.
+        Returns False, and changes nothing, unless all blocks fit the schema that the other results lead to.
         """
         return False
 

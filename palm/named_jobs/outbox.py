@@ -39,7 +39,7 @@ several to keep up.
 """
 
 MAX_BLOCK_OUTPUT_BYTES = 8 << 20
-"""The size limit for blocks whose tables the workers have made. The fixed cost of a file would otherwise dominate."""
+"""The size limit for blocks that a sink takes whole. The fixed cost of a file would otherwise dominate."""
 
 MAX_UPLOAD_OUTPUT_BYTES = 16 << 20
 """The size limit for results that each become an object in a bucket. Only the uploads of one write overlap."""
@@ -159,18 +159,18 @@ class OutboxWriter:
         return last_commit
 
     @property
-    def _has_tables(self) -> bool:
-        return self._index == self._traits.table_sink and bool(self._traits.tables)
+    def _flat_blocks(self) -> dict[int, bytes]:
+        return self._traits.flat_blocks.get(self._index, {})
 
     @property
     def _full_bytes(self) -> int:
-        return MAX_BLOCK_OUTPUT_BYTES if self._has_tables and self._has_written else MAX_OUTPUT_BYTES
+        return MAX_BLOCK_OUTPUT_BYTES if self._flat_blocks and self._has_written else MAX_OUTPUT_BYTES
 
     def _write_blocks(self, id: str, messages: list[MessageResults], form: StringForm) -> bool:
         """Write to files without dividing the blocks into messages. Returns False if the sink needs those."""
         if not isinstance(self._sink, FileConnector) or self._sink._palm_needs_ids or self._is_repeating:
             return False
-        if self._has_tables and self._write_with_tables(self._sink, id, messages, form):
+        if self._flat_blocks and self._write_flat_blocks(self._sink, id, messages, form):
             return True
         payloads = load_payloads(self._journal, self._job.id, messages)
         try:
@@ -179,25 +179,24 @@ class OutboxWriter:
             return False
         return True
 
-    def _write_with_tables(
+    def _write_flat_blocks(
         self, sink: FileConnector, id: str, messages: list[MessageResults], form: StringForm
     ) -> bool:
-        """Write the workers' tables in place of their blocks. Returns False if they do not fit."""
-        tables = self._traits.tables
-        cached = [message.block_row and tables.pop(message.sequence or 0, None) for message in messages]
-        uncached = [message for message, stream in zip(messages, cached, strict=True) if not stream]
+        """Pass the flat blocks whole, and only the other results singly. Returns False if they do not fit."""
+        cached = [message.block_row and self._flat_blocks.pop(message.sequence or 0, None) for message in messages]
+        uncached = [message for message, data in zip(messages, cached, strict=True) if not data]
         expansions = iter(expand_blocks(self._journal, self._job.id, uncached))
         others: list[MessageResults] = []
-        streams: list[tuple[int, bytes]] = []
+        blocks: list[tuple[int, bytes]] = []
         result_count = 0
-        for stream in cached:
-            if stream:
-                streams.append((result_count, stream))
+        for data in cached:
+            if data:
+                blocks.append((result_count, data))
             else:
                 others += (expanded := next(expansions))
                 result_count += sum(len(results_of(other.results)) for other in expanded)
-        write = partial(sink._palm_write_tables, output_of(id, others, form, self._traits), streams)
-        return bool(streams) and self._journal.retry(write)
+        write = partial(sink._palm_write_blocks, output_of(id, others, form, self._traits), blocks)
+        return bool(blocks) and self._journal.retry(write)
 
     def _write_output(self, output: Output) -> None:
         try:

@@ -112,10 +112,11 @@ class RouteTraits:
     failure_limit: FailureLimit = field(default_factory=FailureLimit)
     first_chunks: FirstChunks | None = None
     """Watches the failures of a job that has delivered nothing before this run."""
-    table_sink: int | None = None
-    """The index of the Parquet folder for which the workers also return the results of blocks as tables."""
-    tables: dict[int, bytes] = field(default_factory=dict)
-    """The Arrow streams that it has yet to write, by `ResultBlock.first`. They only save time, and are not stored."""
+    flat_blocks: dict[int, dict[int, bytes]] = field(default_factory=dict)
+    """For each sink that takes blocks, by its index, the `data` of those that it has yet to write, by their `first`.
+
+    It has only blocks of flat results with this run's `types`, which a block in the journal need not have.
+    """
     is_reducing: bool = False
     """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
     is_stateful: bool = False

@@ -1,4 +1,4 @@
-"""The kept fields of a flat pydantic model get the JSON that pydantic writes, whichever encoder is chosen."""
+"""The kept fields of a flat pydantic model get the JSON that pydantic writes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.direct.worker.flat_rows import encode_cells
-from palm.payloads.pydantic.flat_models import is_written_plainly, model_fields
+from palm.payloads.pydantic.flat_models import model_fields
 
 VALUES = {
     bool: st.booleans(),
@@ -37,8 +37,3 @@ def test_cells_are_encoded_as_by_pydantic(hint: Any, data: st.DataObject) -> Non
     model, values = MODELS[hint], data.draw(st.lists(st.none() | VALUES[hint], min_size=1, max_size=3))
     expected = [model.model_construct(número=1, value=value).model_dump_json().encode() for value in values]
     assert encode_cells(model_fields(model), [cell for value in values for cell in (1, value)], model) == expected
-
-
-def test_usual_values_do_not_need_pydantic() -> None:
-    assert is_written_plainly(MODELS[float], [1, 0.25, 2, None])
-    assert is_written_plainly(MODELS[datetime], [1, datetime(2026, 1, 2, 3, 4, 5)])

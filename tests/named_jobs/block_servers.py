@@ -112,6 +112,9 @@ class Hotel(palm.RegisteredServer):
     def repeat_guest(self, stay: PlainStay) -> PlainStay:
         return PlainStay(stay.id, stay.guest * (2000 if stay.id > 1500 else 1), stay.nights)
 
+    def echo(self, stay: PlainStay) -> PlainStay:
+        return stay
+
     def ping(self, message: bytes) -> bytes:
         return message
 
@@ -143,3 +146,17 @@ class GuardedHotel(Hotel):
     @palm.middleware
     def guard(self, call: Any) -> Iterator[None]:
         yield
+
+
+@dataclass
+class TextStay:
+    id: int
+    guest: str
+    nights: str | None
+
+
+class TextHotel(palm.RegisteredServer):
+    """A later version of `Hotel`, whose results have other types."""
+
+    def echo(self, stay: PlainStay) -> TextStay:
+        return TextStay(stay.id, stay.guest, "007" if stay.id == 1999 else None)

@@ -26,7 +26,8 @@ from palm.runtime.client.observer import observe
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
 from tests.direct.test_model_of_direct_jobs import supervise
-from tests.named_jobs.block_servers import FLAKY, LONGER, POISON, RAISES, REQUEST, SLOW, GuardedHotel, Hotel
+from tests.named_jobs.block_servers import FLAKY, LONGER, POISON, RAISES, REQUEST, SLOW, GuardedHotel, Hotel, TextHotel
+from tests.named_jobs.test_model_of_blocks import shrink_limits
 
 ROWS = 3000
 QUICK_S = 1e-5
@@ -186,7 +187,7 @@ def test_finished_blocks_are_freed_without_the_garbage_collector(sim, in_blocks,
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     gc.disable()
     try:
-        sim.client().run("job", write_stays(sim, 6000), f"hotel.{function}")
+        sim.client().run("job", write_stays(sim, 9000), f"hotel.{function}")
         kept = sum(block() is not None for block in blocks)
     finally:
         gc.enable()
@@ -245,6 +246,22 @@ def test_job_continues_on_workers_that_refuse_blocks(sim, in_blocks):
 
     assert sim.client().run("job", write_stays(sim), "hotel.plain").ledger.delivered == ROWS
     assert in_blocks and ROWS - 1 not in in_blocks
+
+
+def test_text_from_a_worker_with_a_new_return_hint_is_not_stored_as_a_number(sim, in_blocks, monkeypatch):
+    def deploy(name):
+        sim.crash(name)
+        sim.at(sim.now + 10, lambda: sim.serve(TextHotel, name="hotel", service_s=QUICK_S))  # after the first file
+
+    shrink_limits(monkeypatch)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    sim.when("handling", deploy, nth=100)
+    into = Files(sim.folder / "out/{id}.parquet")
+
+    run = sim.client().run("job", write_stays(sim, 2000), "hotel.echo", into=into, max_failures=None)
+
+    assert 1999 in in_blocks and [failure.sequence for failure in run.failures()] == [1999]
+    assert set(pyarrow.parquet.read_table(sim.folder / "out")["nights"].to_pylist()) == {2, None}
 
 
 def test_call_waits_for_at_most_one_answer(sim, in_blocks):

@@ -47,7 +47,6 @@ def shrink_limits(patch):
     patch.setattr(trials, "MAX_ROW_S", 1)
     patch.setattr(trials, "MIN_PAUSE_ROWS", 16)
     patch.setattr(dispatcher, "HELD_BACK_AFTER_ROWS", 16)
-    patch.setattr(dispatcher, "MIN_ROWS_FOR_TABLES", 0)
 
 
 def generate_rows(rng, ids):
@@ -116,7 +115,7 @@ def observe(patch):
 
     note(dispatcher.Dispatcher, "on_answer", describe_answer)
     note(CsvRows, "read_unparsed", lambda text, *_: ["raw rows"] if text else [])
-    note(RecordFolder, "write_with_tables", lambda is_written, *_: ["tables"] if is_written else [])
+    note(RecordFolder, "write_with_blocks", lambda is_written, *_: ["tables"] if is_written else [])
 
 
 def summarize(run, out):
@@ -205,7 +204,7 @@ def test_blocks_equal_single_rows_under_faults(function, seed):
 
 
 @pytest.mark.reaches("a fault", "tables")
-def test_workers_tables_equal_single_rows_under_faults():
-    """Only one random example in five writes a worker's table, so these seeds are chosen."""
+def test_tables_of_blocks_equal_single_rows_under_faults():
+    """Only one random example in five converts a block to a table, so these seeds are chosen."""
     for seed in 3, 5, 13:
         compare("plain", seed, with_faults=True)

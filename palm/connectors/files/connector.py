@@ -324,15 +324,12 @@ class Files(FileConnector):
         return type(self).write is not Files.write or self._sink is None or FORMATS[self._sink.format].is_whole
 
     @property
-    def _palm_takes_tables(self) -> bool:
-        return type(self).write is Files.write and self._sink is not None and self._sink.takes_tables
+    def _palm_takes_blocks(self) -> bool:
+        return type(self).write is Files.write and self._sink is not None and self._sink.takes_blocks
 
-    def _palm_table_schema(self, sample: Callable[[], Output]) -> bytes | None:
-        return None if self._sink is None else self._sink.table_schema(sample)
-
-    def _palm_write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
+    def _palm_write_blocks(self, output: Output, blocks: Sequence[tuple[int, bytes]]) -> bool:
         assert self._sink is not None, "open() must be called first"
-        return self._sink.write_tables(output, streams)
+        return self._sink.write_blocks(output, blocks)
 
     def finish(self) -> None:
         """Internal: complete the output file, and remove the temporary files."""

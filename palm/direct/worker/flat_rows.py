@@ -55,7 +55,7 @@ from palm.named_jobs.blocks.results import encode_rows
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.codecs import is_iterator_hint
 from palm.payloads.flat_types import Fields, compile_checks
-from palm.payloads.pydantic.flat_models import fields_encoder, is_written_plainly
+from palm.payloads.pydantic.flat_models import with_model_spelling
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import options_of
@@ -265,11 +265,7 @@ class FlatLoop:
 
 def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[bytes]:
     """Return the JSON of each flat result whose fields are in `cells`. `model` is their class if it is pydantic's."""
-    if model is None or is_written_plainly(model, cells):
-        return encode_rows(list(fields), cells)
-    write = fields_encoder(model)  # it spells some values differently, which shows if their column is text
-    columns = [cells[index :: len(fields)] for index in range(len(fields))]
-    return [write(dict(zip(fields, row, strict=True))) for row in zip(*columns, strict=True)]
+    return encode_rows(list(fields), with_model_spelling(model, cells))
 
 
 def _encode_rest(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections import deque
 from functools import partial
-from itertools import chain, islice
 from math import inf
 from typing import Callable, Literal, Mapping, Sequence
 
@@ -18,14 +17,15 @@ from palm.core.message import Instance
 from palm.errors import UnreadableRecord
 from palm.messaging.message_errors import error_of
 from palm.messaging.payloads import form_of_results
-from palm.named_jobs.blocks.messages import BlockAnswer
+from palm.named_jobs.blocks.messages import BlockAnswer, result_columns_of
 from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.blocks.results import ResultBlock
 from palm.named_jobs.blocks.sender import BlockSender, takes_blocks
-from palm.named_jobs.blocks.trials import SAMPLE_ROWS, Trials
-from palm.named_jobs.connector import Connector, FileConnector, Output, Sink
+from palm.named_jobs.blocks.trials import Trials
+from palm.named_jobs.connector import Connector, FileConnector, Sink
 from palm.named_jobs.incremental import with_reload_advice
 from palm.named_jobs.progress import Ending, Inputs, Progress
-from palm.named_jobs.records import NumberedIds, results_of, select_inputs
+from palm.named_jobs.records import NumberedIds, select_inputs
 from palm.named_jobs.sender import SendOptions
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stored_inputs import parse_rows
@@ -37,12 +37,6 @@ HOLD_S = 0.2
 thousands before the next block. The number grows with each row that ends outside a trial, and doubles whenever it has
 held rows back for this long.
 """
-
-MIN_ROWS_FOR_TABLES = 16_384
-"""A smaller job would lose more time while its workers import pyarrow than their tables could save."""
-
-MAX_SAMPLE_BYTES = 16 << 10
-"""The largest result that is kept to predict a schema. Larger ones come from a function that is too slow for blocks."""
 
 _NOTE = "may have blocks"
 
@@ -97,10 +91,6 @@ class Dispatcher:
         self._has_all_inputs = False
         self._is_sending_rows = True
         self._block_sender: BlockSender | None = None
-        self._sample: list[bytes] = []
-        """The first results, from which a Parquet folder predicts its schema."""
-        self._rows_in_blocks = 0
-        self._is_large = False
         self._unfinished = 0
         """The number of single rows that have been taken, and have not ended."""
         self._max_unfinished: float = HELD_BACK_AFTER_ROWS if may_use_blocks else inf
@@ -147,9 +137,6 @@ class Dispatcher:
     def record(self, progress: Progress) -> None:
         """Record the outcomes of single rows."""
         self._results.record(progress)
-        if self._trials is not None and len(self._sample) < SAMPLE_ROWS:
-            results = islice(chain.from_iterable(map(results_of, progress.endings)), SAMPLE_ROWS)
-            self._sample += [result for result in results if len(result) <= MAX_SAMPLE_BYTES]
         with self._threads.changed:
             was_holding_back = self._is_holding_back
             self._unfinished -= len(progress.sequences)
@@ -192,22 +179,7 @@ class Dispatcher:
             self._send_singly(inputs)
             return None
         inputs = self._without_unreadable(inputs)
-        self._rows_in_blocks += len(inputs.sequences)
         return inputs if inputs.sequences else None
-
-    def table_schema(self) -> bytes | None:
-        """Implements `BlockSupply`."""
-        traits = self._context.traits
-        rows_to_come = self._context.input_queue.backlog if self._mode == "blocks" else 0
-        self._is_large |= self._rows_in_blocks + rows_to_come >= MIN_ROWS_FOR_TABLES
-        for index, sink in enumerate(self._sinks if self._is_large else ()):
-            if self._keeps_blocks and isinstance(sink, FileConnector) and sink._palm_takes_tables:
-                traits.table_sink = index
-                return sink._palm_table_schema(self._sample_output)
-        return None
-
-    def _sample_output(self) -> Output:
-        return Output("", [], self._sample[:], self._form, self._context.traits.types.result())
 
     def on_answer(self, answer: BlockAnswer) -> None:
         """Implements `BlockSupply`."""
@@ -219,8 +191,17 @@ class Dispatcher:
                 endings.update(zip(block.sequences(), block.endings(), strict=True))
         blocks = answer.results if self._keeps_blocks else []
         if endings or blocks:
-            self._context.traits.tables.update(answer.streams)
+            self._keep_flat_blocks(blocks, answer.result_columns)
             self._results.record(Progress(list(endings), list(endings.values()), form=self._form, blocks=blocks))
+
+    def _keep_flat_blocks(self, blocks: list[ResultBlock], result_columns: bytes) -> None:
+        traits = self._context.traits
+        if result_columns != result_columns_of(traits.types):  # a deploy has changed the return hint
+            return
+        for index, sink in enumerate(self._sinks):
+            if isinstance(sink, FileConnector) and sink._palm_takes_blocks:
+                kept = traits.flat_blocks.setdefault(index, {})
+                kept.update((block.first, block.data) for block in blocks if block.names)
 
     def on_verdict(self, *, is_slow: bool) -> None:
         """Implements `BlockSupply`."""

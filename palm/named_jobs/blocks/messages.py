@@ -5,10 +5,12 @@ Only processes of the same release exchange them. Rows are identified by their s
 
 from __future__ import annotations
 
+import msgspec
 from msgspec import Struct
 
 from palm.named_jobs.blocks.raw_rows import RawRows
 from palm.named_jobs.blocks.results import ResultBlock
+from palm.named_jobs.job_types import JobTypes
 from palm.wire.source_record import Record
 
 REQUEST_MARK = b"\xc1"
@@ -36,13 +38,9 @@ class NewBlock(Struct, kw_only=True):
 
 
 class BlockRequest(Struct):
-    """Asks for the next answer about the block that begins with the row `first`. Only the first request has `block`.
-
-    `schema` is that of the job's Parquet folder, if it has one yet.
-    """
+    """Asks for the next answer about the block that begins with the row `first`. Only the first request has `block`."""
 
     first: int
-    schema: bytes | None
     block: NewBlock | None = None
 
 
@@ -50,7 +48,7 @@ class BlockAnswer(Struct, kw_only=True):
     """The rows of a block that have ended since its last answer. The defaults return the whole block.
 
     Attributes:
-        streams: Some of the `results` again, as Arrow streams in the request's schema, by `ResultBlock.first`.
+        result_columns: The result of `result_columns_of` for the worker's function, if its results are flat.
         failed: The `Status` and the encoded `Failure` of each row that has failed.
         unreadable: The reason for each raw row that could not be parsed.
         returned: The rows that the worker will not run.
@@ -61,10 +59,15 @@ class BlockAnswer(Struct, kw_only=True):
 
     peer: str = ""
     results: list[ResultBlock] = []
-    streams: dict[int, bytes] = {}
+    result_columns: bytes = b""
     failed: dict[int, tuple[int, bytes]] = {}
     unreadable: dict[int, str] = {}
     returned: list[int] = []
     has_more: bool = False
     is_waiting: bool = False
     is_slow: bool | None = None
+
+
+def result_columns_of(types: JobTypes) -> bytes:
+    """Encode the names and types of the fields in a function's return hint, for a comparison."""
+    return msgspec.msgpack.encode(types.declared_columns())

@@ -14,6 +14,7 @@ NO_OUTCOME = -1
 
 _decode_cells = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode_json = msgspec.json.Encoder().encode
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 
 class ResultBlock(Struct, array_like=True, gc=False):
@@ -22,7 +23,8 @@ class ResultBlock(Struct, array_like=True, gc=False):
     Attributes:
         counts: The number of results of each message, or `NO_OUTCOME`. It is empty if each has exactly one.
         names: The fields of the results, if all are JSON objects with the same fields.
-        data: With `names`, one JSON array with the fields of all results. Otherwise the results, as MessagePack.
+        data: With `names`, one JSON array with the fields of all results, to which `encode_fields` adds a line for
+            each. Otherwise the results, as MessagePack.
     """
 
     first: int
@@ -57,6 +59,12 @@ class ResultBlock(Struct, array_like=True, gc=False):
         if not self.names:
             return msgspec.msgpack.decode(self.data, type=list[bytes])
         return encode_rows(self.names, _decode_cells(self.data))
+
+
+def encode_fields(cells: list[Any], width: int) -> bytes:
+    """Return `ResultBlock.data` for results that each have `width` fields."""
+    rows = zip(*[iter(cells)] * width, strict=True)
+    return _encode_lines(rows).replace(b"]\n[", b",\n")[:-1]  # JSON has no other line feeds
 
 
 def encode_rows(names: Sequence[str], cells: list[Any]) -> list[bytes]:

@@ -47,7 +47,7 @@ _decode_answer = msgspec.msgpack.Decoder(BlockAnswer).decode
 class BlockSupply(Protocol):
     """The source of a `BlockSender`'s blocks.
 
-    All methods but `table_schema`, `on_answer` and `on_returned` are called with the run's lock.
+    All methods but `on_answer` and `on_returned` are called with the run's lock.
     """
 
     @property
@@ -58,9 +58,6 @@ class BlockSupply(Protocol):
 
     def take_block(self) -> Inputs | None:
         """Return the next input, unless there is none, or it does not suit a block."""
-
-    def table_schema(self) -> bytes | None:
-        """Return `BlockRequest.schema`."""
 
     def on_answer(self, answer: BlockAnswer) -> None: ...
 
@@ -156,7 +153,7 @@ class BlockSender:
                 number = next(self._numbers)
                 self._in_flight[number] = block
                 self._options.pinned[number] = block.peer
-            request = BlockRequest(block.first, self._supply.table_schema(), self._describe(block) if is_new else None)
+            request = BlockRequest(block.first, self._describe(block) if is_new else None)
             numbers = range(number, number + 1)
             ids = NumberedIds(f"{self._context.prefix}block.", numbers)
             return Inputs(numbers, ids, [REQUEST_MARK + msgspec.msgpack.encode(request)])

@@ -28,6 +28,8 @@ _PLAIN_KINDS = {
     *("enum", "literal", "list"),
 }
 
+_split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
 
 def is_model_class(hint: Any) -> bool:
     return isinstance(hint, type) and hasattr(hint, "__pydantic_root_model__")
@@ -44,24 +46,17 @@ def model_fields(hint: Any) -> Fields:
     return flat_fields(_hints_of(hint))
 
 
-@lru_cache(maxsize=256)
-def fields_encoder(model: Any) -> Callable[[dict[str, Any]], bytes]:
-    """Return a function that writes a dict of a flat model's fields as pydantic writes the model, without user code."""
-    from pydantic import TypeAdapter
-    from typing_extensions import TypedDict
+def with_model_spelling(model: Any, cells: list[Any]) -> list[Any]:
+    """Return values that msgspec writes as pydantic writes `cells`, which are the fields of one `model` after another.
 
-    row = TypedDict("row", _hints_of(model))  # type: ignore[misc]  # made at run time
-    return TypeAdapter(row).serializer.to_json
-
-
-def is_written_plainly(model: Any, cells: list[Any]) -> bool:
-    """Whether msgspec writes the same JSON as pydantic for `cells`, which are the fields of one model after another.
-
-    Comparing whole columns takes a fraction of the time that `fields_encoder` needs.
+    The two spell some values differently, which shows if their column is text. `model` is None for a dataclass.
     """
-    width = len(model.model_fields)
-    columns = ((write, cells[index::width]) for index, write in _column_encoders(model).items())
-    return all(write(column) == msgspec.json.encode(column) for write, column in columns)
+    if model is None:
+        return cells
+    cells, width = cells.copy(), len(model.model_fields)
+    for index, write in _column_encoders(model).items():
+        cells[index::width] = _split_array(write(cells[index::width]))
+    return cells
 
 
 @lru_cache(maxsize=256)

@@ -6,7 +6,7 @@ import io
 import logging
 import re
 import zlib
-from functools import lru_cache, partial
+from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
@@ -225,7 +225,6 @@ def schema_key(url: str) -> RecordKey:
     return zlib.crc32(ascii(url).encode()), b""
 
 
-@lru_cache(maxsize=16)  # each answer about a block needs it
 def load_schema(serialized: bytes) -> Schema:
     return pyarrow.ipc.read_schema(pyarrow.py_buffer(serialized))
 

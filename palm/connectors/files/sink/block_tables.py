@@ -1,50 +1,126 @@
-"""Converts the flat results of a block to an Arrow table on its worker, and joins such tables in the client.
+"""Converts blocks of flat results to Arrow tables, without an object or a payload for each result.
 
-They give the same file as the results' JSON would. Import this module only after `import_pyarrow` has succeeded.
+Such a block has one result on each line (see `ResultBlock.data`), so pyarrow's CSV parser can read it unless it has
+escapes or lists. The tables are those that `fit_results` would give. Import this module only after `import_pyarrow`
+has succeeded.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from itertools import groupby
+from types import GenericAlias
 from typing import Any, Sequence
 
-import pyarrow
+import msgspec
+import pyarrow.compute
+import pyarrow.csv
 
-from palm.connectors.files.formats.parquet_writer import load_schema
+from palm.connectors.files.formats.arrow_arrays import uuid_array
+from palm.connectors.files.formats.arrow_columns import KIND_OF_CLASS, TYPE_OF_KIND, ZONE_UNKNOWN
 from palm.connectors.files.formats.table_schema import Schema, written_schema
 from palm.connectors.files.sink.fitting import Fitted
-from palm.connectors.files.sink.flat_results import fit_flat_results
-from palm.payloads.column_types import ColumnType
-from palm.payloads.flat_types import Fields
+from palm.connectors.files.sink.flat_results import fit_flat_results, has_flat_columns
+from palm.payloads.column_types import ColumnType, kind_of
+from palm.payloads.flat_types import flat_fields
+
+_CLASS_OF_KIND = {kind: cls for cls, kind in KIND_OF_CLASS.items()}
+_PARSED_TYPES = {
+    *(pyarrow.bool_(), pyarrow.int64(), pyarrow.float64(), pyarrow.string(), pyarrow.date32()),
+    *(pyarrow.time64("us"), pyarrow.timestamp("us"), pyarrow.timestamp("us", "UTC")),
+}
+"""The types to which the parser converts a flat value exactly, or raises."""
 
 
-def encode_stream(fields: Fields, cells: list[Any], schema: bytes, types: ColumnType) -> bytes | None:
-    """Return the results as an Arrow stream, or None if they could change the folder's schema, or be rejected."""
-    columns = {name: cells[index :: len(fields)] for index, name in enumerate(fields)}
-    fitted = fit_flat_results(fields, columns, load_schema(schema), types, None)
-    if fitted is None:
-        return None
-    [table], stream = fitted.tables, pyarrow.BufferOutputStream()
-    with pyarrow.ipc.new_stream(stream, table.schema) as writer:
-        writer.write_table(table)
-    return bytes(stream.getvalue().to_pybytes())
-
-
-def with_streams(
-    fitted: Fitted | None, result_count: int, streams: Sequence[tuple[int, bytes]], stored: Schema | None
+def with_blocks(
+    fitted: Fitted | None,
+    result_count: int,
+    blocks: Sequence[tuple[int, bytes]],
+    stored: Schema | None,
+    types: ColumnType,
 ) -> Fitted | None:
-    """Insert each stream before the fitted result that has its index. Returns None unless all have one schema.
+    """Insert each block before the fitted result that has its index. Returns None unless all leave the schema as it is,
+    in which case a survey of all results would have chosen the same.
 
-    The streams' values leave their schema as it is, so a survey of all results would have chosen the same.
+    The blocks must come from a function whose return hint has the `types`, because the parser ignores quote marks.
     """
     schema = stored if fitted is None else fitted.schema
-    if schema is None or fitted is not None and sum(map(len, fitted.tables)) != result_count:
+    if schema is None or not isinstance(types, dict) or not has_flat_columns(schema, types):
         return None
-    rows = pyarrow.concat_tables(fitted.tables) if fitted else pyarrow.Table.from_batches([], schema)
+    written = written_schema(schema)
+    rows = pyarrow.concat_tables(fitted.tables) if fitted else pyarrow.Table.from_batches([], written)
+    if len(rows) != result_count:
+        return None
     tables, start = [], 0
-    for index, stream in streams:
-        tables += [rows.slice(start, index - start), pyarrow.ipc.open_stream(stream).read_all()]
+    for (index, has_escapes), group in groupby(blocks, lambda block: (block[0], b"\\" in block[1])):
+        lines = b",\n".join([*(memoryview(data)[1:-1] for _, data in group), b""])
+        table = None if has_escapes else _parse(lines, schema)
+        if table is None and (table := _decode(lines, schema, types)) is None:
+            return None
+        tables += [rows.slice(start, index - start), table]
         start = index
     tables = [table for table in (*tables, rows.slice(start)) if len(table)]
-    written = written_schema(schema)
     has_one_schema = all(table.schema.equals(written, check_metadata=True) for table in tables)
     return Fitted(schema, tables, []) if has_one_schema else None
+
+
+def _parse(lines: bytes, schema: Schema) -> Any:
+    """Return None if a column or a value needs `_decode`. Each line must end with a comma."""
+    as_read = {str(index): _as_read(arrow_type) for index, arrow_type in enumerate(schema.types)}
+    if not all(as_read.values()):
+        return None
+    with suppress(ValueError):  # which includes pyarrow's error for an invalid value
+        table = pyarrow.csv.read_csv(
+            pyarrow.py_buffer(lines),
+            pyarrow.csv.ReadOptions(use_threads=False, column_names=[*as_read, "end"]),
+            convert_options=pyarrow.csv.ConvertOptions(
+                column_types=as_read,
+                include_columns=list(as_read),
+                null_values=["null"],
+                strings_can_be_null=True,
+                quoted_strings_can_be_null=False,
+                check_utf8=False,
+            ),
+        )
+        written = written_schema(schema)
+        return pyarrow.Table.from_arrays(list(map(_cast, table.columns, written.types)), schema=written)
+    return None
+
+
+def _as_read(arrow_type: Any) -> Any:
+    """Return the type as which a column is parsed, or None if it cannot be."""
+    if arrow_type in _PARSED_TYPES:
+        return arrow_type
+    if arrow_type == ZONE_UNKNOWN:  # its first value changes the schema
+        return pyarrow.null()
+    return pyarrow.string() if pyarrow.types.is_decimal(arrow_type) or arrow_type == TYPE_OF_KIND["uuid"] else None
+
+
+def _cast(column: Any, arrow_type: Any) -> Any:
+    if column.type == arrow_type or column.null_count == len(column):
+        return column if column.type == arrow_type else pyarrow.nulls(len(column), arrow_type)
+    texts = column.combine_chunks()
+    if not pyarrow.types.is_decimal(arrow_type):
+        return uuid_array(texts, arrow_type)
+    # pyarrow would read a number with an exponent, or with too many digits, modulo 2**128.
+    longest = pyarrow.compute.max(pyarrow.compute.binary_length(texts)).as_py()
+    is_short = longest <= min(arrow_type.scale, arrow_type.precision - arrow_type.scale)
+    if not is_short or texts.buffers()[2].to_pybytes().translate(None, b"0123456789.-"):
+        raise ValueError("a decimal may not fit")
+    return texts.cast(arrow_type)
+
+
+def _decode(lines: bytes, schema: Schema, types: dict[str, ColumnType]) -> Any:
+    """Convert the results as a direct job does. Returns None if they could change the schema, or be rejected."""
+    fields = flat_fields({name: _hint_for(column_type) for name, column_type in types.items()})
+    row_type = GenericAlias(tuple, tuple(field.hint for field in fields.values()))
+    rows = msgspec.json.Decoder(row_type).decode_lines(b"[" + lines[:-2].replace(b",\n", b"]\n[") + b"]")
+    columns = dict(zip(fields, map(list, zip(*rows, strict=True)), strict=True))
+    fitted = fit_flat_results(fields, columns, schema, types, None)
+    return fitted and fitted.tables[0]
+
+
+def _hint_for(column_type: ColumnType) -> Any:
+    if isinstance(column_type, list):
+        return GenericAlias(list, _hint_for(column_type[0])) | None
+    return _CLASS_OF_KIND[kind_of(column_type)] | None

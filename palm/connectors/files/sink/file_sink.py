@@ -193,18 +193,14 @@ class FileSink:
         self._index_check.check(output.payloads)
 
     @property
-    def takes_tables(self) -> bool:
+    def takes_blocks(self) -> bool:
         return self.is_parquet_folder and not self._write_options.partition_by
 
-    def table_schema(self, sample: Callable[[], Output]) -> bytes | None:
-        """Implements `FileConnector._palm_table_schema`."""
-        return None if self._folder is None else self._folder.likely_schema(sample)
-
-    def write_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
-        """Implements `FileConnector._palm_write_tables`."""
-        assert self._folder is not None, "the sink takes tables"
+    def write_blocks(self, output: Output, blocks: Sequence[tuple[int, bytes]]) -> bool:
+        """Implements `FileConnector._palm_write_blocks`."""
+        assert self._folder is not None, "the sink takes blocks"
         with self._translate_errors():
-            return self._folder.write_with_tables(output, streams)
+            return self._folder.write_with_blocks(output, blocks)
 
     def find_unstorable(self, output: Output) -> dict[int, ResultRejected]:
         """Return the errors of `StorableCheck`, by the index of their result."""

@@ -46,9 +46,7 @@ def fit_flat_results(
         return None
     written = {name: types[name] for name in fields if name not in partition_by}
     schema = _fixed_schema(written) if stored is None else stored
-    if schema is None or schema.names != list(written):
-        return None
-    if schema.metadata or any(field.metadata or not field.nullable for field in schema):
+    if schema is None or not has_flat_columns(schema, written):
         return None
     arrays = {}
     try:
@@ -61,6 +59,13 @@ def fit_flat_results(
     except (ValueError, ArithmeticError, ResultRejected):  # for example, pyarrow refuses a decimal that is too large
         return None
     return Fitted(schema, [table], [partitions])
+
+
+def has_flat_columns(schema: Schema, types: dict[str, ColumnType]) -> bool:
+    """Whether the schema has just these columns, each with a type that some flat values would leave as it is."""
+    if schema.names != list(types) or schema.metadata or any(field.metadata or not field.nullable for field in schema):
+        return False
+    return all(_fits((), types[field.name], field.type) for field in schema)
 
 
 def _fixed_schema(types: dict[str, ColumnType]) -> Schema | None:
@@ -86,11 +91,10 @@ def _fits(values: Iterable[Any], column_type: ColumnType, arrow_type: ArrowType)
 
 
 def _to_array(values: list[Any], field: FlatType, column_type: ColumnType, arrow_type: ArrowType) -> Any:
-    """Raises ValueError unless the values fit."""
+    """Convert values for a column that has passed `has_flat_columns`. Raises ValueError unless they fit."""
     if issubclass(field.scalar_class, Enum | UUID):
         values = msgspec.to_builtins(values)
-    has_type = _fits((), column_type, arrow_type)  # `plain_array` checks the values itself
-    if has_type and (array := plain_array(values, arrow_type, is_optional=field.is_optional)) is not None:
+    if (array := plain_array(values, arrow_type, is_optional=field.is_optional)) is not None:
         return array
     if not _fits(values, column_type, arrow_type):
         raise ValueError("the values would change the column's type")

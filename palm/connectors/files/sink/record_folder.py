@@ -74,8 +74,6 @@ class RecordFolder:
         self._type_check: TypeCheck | None = None
         self._inherited_floats: Schema | None = None
         self._early_listing: BackgroundCall[list[str]] | None = None
-        self._guessed_schema: bytes | None = None
-        self._latest_schema: bytes | None = None
         """The serialized schema of the last Parquet file of this run."""
         self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
@@ -130,21 +128,10 @@ class RecordFolder:
     def write_parquet(self, output: Output) -> None:
         self._write_groups(output.id, self._fit(output))
 
-    def likely_schema(self, sample: Callable[[], Output]) -> bytes | None:
-        """Return the schema of this run's last file, or else the one that these results would get."""
-        from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
-
-        if self._latest_schema is None and self._guessed_schema is None and (output := sample()).payloads:
-            self._guessed_schema = b""
-            with suppress(ResultRejected):
-                fitted = fit_results(output, None, self._job.types or JobTypes(), earlier_floats=self.earlier_floats)
-                self._guessed_schema = fitted.schema.serialize().to_pybytes() if fitted else b""
-        return self._latest_schema or self._guessed_schema or None
-
-    def write_with_tables(self, output: Output, streams: Sequence[tuple[int, bytes]]) -> bool:
-        """Implements `FileConnector._palm_write_tables`."""
+    def write_with_blocks(self, output: Output, blocks: Sequence[tuple[int, bytes]]) -> bool:
+        """Implements `FileConnector._palm_write_blocks`."""
         try:
-            groups = self._fit(output, streams)
+            groups = self._fit(output, blocks)
         except ResultRejected:
             return False
         self._write_groups(output.id, groups)
@@ -165,25 +152,24 @@ class RecordFolder:
 
         self._write_files(id, list(groups), write_group)
 
-    def _fit(self, output: Output, streams: Sequence[tuple[int, bytes]] = ()) -> dict[str, list[Any]]:
+    def _fit(self, output: Output, blocks: Sequence[tuple[int, bytes]] = ()) -> dict[str, list[Any]]:
         """Return the tables of each partition, in the folder's schema. Raises ResultRejected before any change.
 
-        Returns nothing if there are no rows, or if one of the `streams` has another schema.
+        Returns nothing if there are no rows, or if one of the `blocks` may not fit that schema.
         """
-        from palm.connectors.files.sink.block_tables import with_streams  # imports pyarrow
+        from palm.connectors.files.sink.block_tables import with_blocks  # imports pyarrow
         from palm.connectors.files.sink.fitting import fit_results
         from palm.connectors.files.sink.partition_tables import group_tables
 
         schema, files = self.schema(), self.written_files(output.types)
         stored, types = schema.load(), self._job.types or JobTypes()
         fit = partial(fit_results, earlier_floats=self.earlier_floats, read_written=files.read_all)
-        fitted = fit(output, stored, types, self._partitioner) if output.payloads or not streams else None
-        if streams:
-            fitted = with_streams(fitted, len(output), streams, stored)
+        fitted = fit(output, stored, types, self._partitioner) if output.payloads or not blocks else None
+        if blocks:
+            fitted = with_blocks(fitted, len(output), blocks, stored, output.types)
         if fitted is None:
             return {}
         schema.change(stored, fitted.schema, files)
-        self._latest_schema = fitted.schema.serialize().to_pybytes()
         if self._partitioner is None:
             return {"": fitted.tables}
         return {partition: [table] for partition, table in group_tables(fitted.tables, fitted.partitions)}

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
 from typing import Any, NamedTuple, Sequence
 
 import msgspec
 
-from palm.connectors.files.formats.parquet import import_pyarrow
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.direct.messages import Failed
 from palm.direct.worker.flat_functions import FlatFunction
 from palm.direct.worker.flat_rows import encode_cells
 from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, classes_of, results_in, with_flat
-from palm.errors import BadRequest
-from palm.named_jobs.blocks.messages import BlockAnswer
-from palm.named_jobs.blocks.results import NO_OUTCOME, ResultBlock
+from palm.named_jobs.blocks.messages import BlockAnswer, result_columns_of
+from palm.named_jobs.blocks.results import NO_OUTCOME, ResultBlock, encode_fields
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.sender import with_digits
-from palm.payloads.pydantic.flat_models import is_written_plainly
+from palm.payloads.pydantic.flat_models import with_model_spelling
 
 FULL_ANSWER_BYTES = 8 << 20
 """The size at which further outcomes wait for the next answer. Such results gain nothing from blocks."""
@@ -53,10 +50,11 @@ class AnswerEncoder:
         self._fields = flat.result_fields if flat else {}
         self._model = flat.result_model if flat else None
         self._types = types
-        self._result_types = types.result()
+        self._result_columns = result_columns_of(types) if list(types.declared_columns()) == list(self._fields) else b""
 
-    def fill(self, answer: BlockAnswer, ended: deque[EndedRows], schema: bytes | None) -> None:
-        """Move outcomes from `ended` to the answer, until it is full. With a `schema`, also add their tables."""
+    def fill(self, answer: BlockAnswer, ended: deque[EndedRows]) -> None:
+        """Move outcomes from `ended` to the answer, until it is full."""
+        answer.result_columns = self._result_columns
         free_bytes = FULL_ANSWER_BYTES
         while ended:
             rows = ended.popleft()
@@ -64,7 +62,7 @@ class AnswerEncoder:
             is_divisible = len(rows.sequences) > 1
             size_bytes = self._estimate_bytes(rows)
             if size_bytes <= FULL_ANSWER_BYTES or not is_divisible:
-                size_bytes = self._encode(part, rows, schema)
+                size_bytes = self._encode(part, rows)
             if size_bytes > FULL_ANSWER_BYTES and is_divisible:
                 ended.extendleft(reversed(self._halves(rows)))
                 answer.is_slow = True
@@ -72,7 +70,6 @@ class AnswerEncoder:
                 answer.returned += rows.sequences
             else:
                 answer.results += part.results
-                answer.streams |= part.streams
                 answer.failed |= part.failed
                 if (free_bytes := free_bytes - size_bytes) <= 0:
                     return
@@ -92,7 +89,7 @@ class AnswerEncoder:
             EndedRows(rows.sequences[half:], rows.payloads[half:], rows.outcomes[half:], rows.cells[cut:]),
         ]
 
-    def _encode(self, answer: BlockAnswer, rows: EndedRows, schema: bytes | None) -> int:
+    def _encode(self, answer: BlockAnswer, rows: EndedRows) -> int:
         """Add the rows to an empty answer, and return its size."""
         sequences, payloads, outcomes, cells = rows
         classes = classes_of(outcomes)
@@ -107,12 +104,8 @@ class AnswerEncoder:
         if not sequences:
             return size_bytes
 
-        are_flat = classes == {tuple} and bool(cells)
-        if are_flat and schema is not None and (stream := self._stream_of(cells, schema)):
-            answer.streams[sequences[0]] = stream
-            size_bytes += len(stream)
-        if are_flat and (self._model is None or is_written_plainly(self._model, cells)):
-            names, data = list(self._fields), msgspec.json.encode(cells)
+        if classes == {tuple} and cells:
+            names, data = list(self._fields), encode_fields(with_model_spelling(self._model, cells), len(self._fields))
         else:
             outcomes = self._encoded(outcomes, cells, payloads)
             names, data = [], msgspec.msgpack.encode(results_in(outcomes))
@@ -128,14 +121,6 @@ class AnswerEncoder:
             pairs = zip(outcomes, payloads, strict=True)
             outcomes = [list(with_digits(results_in([outcome]), payload, self._types)) for outcome, payload in pairs]
         return outcomes
-
-    def _stream_of(self, cells: list[Any], schema: bytes) -> bytes | None:
-        with suppress(BadRequest):  # without pyarrow, the client makes the table
-            import_pyarrow()
-            from palm.connectors.files.sink.block_tables import encode_stream
-
-            return encode_stream(self._fields, cells, schema, self._result_types)
-        return None
 
 
 def _counts_of(sequences: Sequence[int], outcomes: list[Any]) -> list[int]:

@@ -17,7 +17,7 @@ from palm.named_jobs.job_types import JobTypes
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.queues.retries import Retries
 
-TURN_NS = 8_000_000
+TURN_NS = 9_000_000
 """How long the calls of a turn last. With the encoding of their results, an answer takes about 10 ms."""
 
 MAX_ROW_NS = 20_000

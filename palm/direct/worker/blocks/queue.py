@@ -49,10 +49,8 @@ class BlockQueue:
         self._jobs: OrderedDict[tuple[JobId, str], BlockJob] = OrderedDict()
         self._waiting: deque[_Block] = deque()
         self._has_turn: _Block | None = None
-
-    @property
-    def is_encoding(self) -> bool:
-        return self._has_turn is not None and self._has_turn.is_encoding
+        self._answers: deque[tuple[Invocation, bytes]] = deque()
+        self._will_proceed = False
 
     def on_request(self, message: Invocation, payload: bytes) -> None:
         batch = message.effect.batch
@@ -74,7 +72,7 @@ class BlockQueue:
         if block is None or block.message is not None:
             self.send(message, BlockAnswer())
         else:
-            block.on_request(message, request.schema)
+            block.on_request(message)
 
     def close_cancelled(self) -> None:
         for block in list(self.blocks.values()):
@@ -82,9 +80,17 @@ class BlockQueue:
                 block.close()
 
     def send(self, message: Invocation, answer: BlockAnswer) -> None:
-        instance = self.worker.instance
-        answer.peer = instance.host.transport.peer
-        instance.invoker.context.reporter.finish_soon(message, [0], [msgspec.msgpack.encode(answer)])
+        answer.peer = self.worker.instance.host.transport.peer
+        self._answers.append((message, msgspec.msgpack.encode(answer)))
+        self._proceed_soon()
+
+    def after_execution(self, callback: Callable[[Any], None], value: Any) -> None:
+        """Handle the end of the executor's work, and proceed at once, which spares two switches of threads."""
+        self._will_proceed = True
+        try:
+            callback(value)
+        finally:
+            self._proceed()
 
     def job_for(self, id: JobId, block: NewBlock) -> BlockJob:
         """Only the block whose turn it is may call this, on any thread."""
@@ -106,9 +112,23 @@ class BlockQueue:
         """End a block's turn, or remove the block from the queue."""
         if block is self._has_turn:
             self._has_turn = None
-            self.worker.instance.host.call_soon(self._begin_turn)  # after its answer has been sent
+            self._proceed_soon()
         elif block in self._waiting:
             self._waiting.remove(block)
+
+    def _proceed_soon(self) -> None:
+        """Wait until the caller has returned, because it may be the scheduler, which an answer enters again."""
+        if not self._will_proceed:
+            self._will_proceed = True
+            self.worker.instance.host.call_soon(self._proceed)
+
+    def _proceed(self) -> None:
+        """Send the answers, and only then begin the next turn."""
+        self._will_proceed = False
+        while self._answers:
+            message, answer = self._answers.popleft()
+            self.worker.instance.invoker.context.reporter.finish(message, 0, [answer])
+        self._begin_turn()
 
     def _begin_turn(self) -> None:
         if self._has_turn is None and self._waiting:
@@ -121,7 +141,6 @@ class _Block:
 
     Attributes:
         message: The request that has not been answered, if any.
-        is_encoding: Whether the executor has its answer to encode.
     """
 
     def __init__(self, queue: BlockQueue, key: tuple[JobId, int], header: Header, content: NewBlock) -> None:
@@ -132,7 +151,6 @@ class _Block:
         self._key = key
         self._header = header
         self._content = content
-        self._schema: bytes | None = None
         self._job: BlockJob
         self._calls: BlockCalls | None = None
         """None until the block has been parsed."""
@@ -141,15 +159,14 @@ class _Block:
         self._last_portion_timer: Timer | None = None
         self._is_executing = False
         """Whether the executor has work of this block, which then keeps its turn."""
-        self.is_encoding = False
         self._stats_before: tuple[int, int] | None = None
         """The function's count and run time when a turn in the scheduler began, until it ends."""
 
-    def on_request(self, message: Invocation, schema: bytes | None) -> None:
-        self.message, self._schema = message, schema
+    def on_request(self, message: Invocation) -> None:
+        self.message = message
         calls = self._calls
         if calls is None or calls.has_unstarted and not calls.ended and not self._is_executing:
-            self._set_timer(OVERDUE_NS, self._on_overdue)
+            self._set_timer(OVERDUE_NS, partial(self._give_up, is_slow=True))
             self._queue.wait_for_turn(self)
         else:
             self._set_timer(None)
@@ -212,11 +229,11 @@ class _Block:
             elif self._host.now() < turn_ends_at and calls.has_unstarted:
                 self._run_slice(calls, turn_ends_at, took_ns)
             else:
-                self._encode_and_answer(calls, self._job.judge_turn(calls.collect(took_ns), took_ns))
+                self._answer(self._job.judge_turn(calls.collect(took_ns), took_ns))
 
         self._is_executing = True
         self._instance.note_split_progress(self._job.function)
-        calls.run_slice(duration_ns, on_end)
+        calls.run_slice(duration_ns, partial(self._queue.after_execution, on_end))
 
     def _feed_scheduler(self, calls: BlockCalls) -> None:
         if calls.has_unstarted and calls.scheduled < PORTION_ROWS // 2:
@@ -235,7 +252,7 @@ class _Block:
     def _on_finished(self) -> None:
         """Continue after some rows have finished in the scheduler, or while only running rows are left."""
         calls = self._calls
-        if calls is None or self.message is None or self.is_encoding:
+        if calls is None or self.message is None:
             return
         if self._stats_before is not None:
             self._feed_scheduler(calls)
@@ -243,12 +260,6 @@ class _Block:
             self._answer()
         elif calls.has_news and self._timer is None:
             self._set_timer(TURN_NS, self._answer)
-
-    def _on_overdue(self) -> None:
-        if self._queue.is_encoding:  # which imports pyarrow the first time
-            self._set_timer(OVERDUE_NS, self._on_overdue)
-        else:
-            self._give_up(is_slow=True)
 
     def _give_up(self, *, is_slow: bool | None) -> None:
         if self._calls is not None:
@@ -262,27 +273,15 @@ class _Block:
 
     # -- answers ------------------------------------------------------------------------------------------------------
 
-    def _encode_and_answer(self, calls: BlockCalls, is_slow: bool | None) -> None:
-        """Encode the outcomes on the functions' thread, because the event loop must not wait for pyarrow."""
-        answer = BlockAnswer(is_slow=is_slow)
-        self._set_timer(None)
-        self.is_encoding = True
-        fill = partial(self._job.encoder.fill, answer, calls.ended, self._schema)
-        self._execute(fill, lambda _: self._send(answer))
-
     def _answer(self, is_slow: bool | None = None) -> None:
         answer = BlockAnswer(is_slow=is_slow)
-        if self._calls is not None:
-            self._calls.collect()
-            self._job.encoder.fill(answer, self._calls.ended, None)
-        self._send(answer)
-
-    def _send(self, answer: BlockAnswer) -> None:
         message, calls = self.message, self._calls
         assert message is not None, "only a request is answered"
-        self.message, self.is_encoding = None, False
+        self.message = None
         answer.unreadable, self._unreadable = self._unreadable, {}
         if calls is not None:
+            calls.collect()
+            self._job.encoder.fill(answer, calls.ended)
             if answer.is_slow:
                 calls.return_unstarted()
             answer.returned, calls.returned = answer.returned + calls.returned, []
@@ -320,7 +319,7 @@ class _Block:
                 on_end(values[0])
 
         self._is_executing = True
-        self._instance.invoker.executor.execute(SHIPPED, run, [None], end)
+        self._instance.invoker.executor.execute(SHIPPED, run, [None], partial(self._queue.after_execution, end))
 
     def _set_timer(self, delay_ns: int | None, callback: Callable[[], None] = lambda: None) -> None:
         if self._timer is not None:
