@@ -41,7 +41,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from contextvars import copy_context
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from math import inf
 from types import GeneratorType
 from typing import Any, Callable, Generator, Iterator, Protocol, Sequence
@@ -114,7 +114,7 @@ def generated(invocation, index, value):
     cells = []
     for record in value:
         try:
-            if type(record) is Result and len(cells) < max_cells and not is_cancelled():
+            if type(record) is Result and len(cells) < max_cells and not (limit.is_slice_over and is_cancelled()):
                 {load}{extractions}
                 if {order_check}{checks}:
                     cells += ({values},)
@@ -127,7 +127,7 @@ def generated(invocation, index, value):
         record = state = None
         {release}
         return (), result_outcome(invocation, index, results)
-    return cells, FLAT * (len(cells) // width)
+    return cells, flat_outcome(len(cells) // width)
 """
 """The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
 
@@ -152,7 +152,7 @@ class SliceLimit(Protocol):
     slice_ends_at: float
 
     def is_cancelled(self) -> bool:
-        """Whether a running row is no longer needed."""
+        """Whether a running row is no longer needed. That also ends its slice."""
         ...
 
 
@@ -249,6 +249,7 @@ class FlatLoop:
             "encode": self._encode,
             "encode_rest": partial(_encode_rest, flat, self._encode),
             "field_names": list(flat.result_fields),
+            "flat_outcome": _flat_outcome,
             "inf": inf,
             "is_cancelled": self._limit.is_cancelled,
             "limit": self._limit,
@@ -266,6 +267,10 @@ class FlatLoop:
 def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[bytes]:
     """Return the JSON of each flat result whose fields are in `cells`. `model` is their class if it is pydantic's."""
     return encode_rows(list(fields), with_model_spelling(model, cells))
+
+
+_flat_outcome = lru_cache(maxsize=64)(FLAT.__mul__)
+"""Returns the outcome of a row with so many flat results. New tuples would trigger garbage collections."""
 
 
 def _encode_rest(

@@ -30,9 +30,13 @@ from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
 
-BLOCKS_PER_WORKER = 4
-"""A worker runs one block while the answers about the others travel. An answer leads to the next request through three
-of the client's threads, each of which may wait 5 ms for the GIL, so that can take several turns.
+BLOCKS_PER_WORKER = 6
+"""A worker runs one block while the answers about the others travel."""
+
+FEW_REQUESTS = 2
+"""A worker that has had a request for each block gets the next ones together, once only so many are left. That costs
+both sides much less than one at a time. An answer leads to a request through three of the client's threads, each of
+which may wait 5 ms for the GIL, so the worker needs these turns meanwhile.
 """
 
 MAX_BLOCKS_PER_WORKER = 16
@@ -119,6 +123,8 @@ class BlockSender:
         self._to_continue: deque[_OpenBlock] = deque()
         self._in_flight: dict[int, _OpenBlock] = {}
         """The block of each request, by the request's sequence number."""
+        self._supplied: set[Peer] = set()
+        """The workers that get no request until they have `FEW_REQUESTS`."""
         self._numbers = count()
         self._segment: Segment | None = None
         self._has_given_up = False
@@ -137,9 +143,10 @@ class BlockSender:
         while True:
             self._refresh_workers()
             with self._threads.changed:
-                self._threads.wait(lambda: self._to_continue or self._can_begin() or self._has_ended, REFRESH_S)
-                if self._to_continue:
-                    block, is_new = self._to_continue.popleft(), False
+                self._threads.wait(lambda: self._next_to_continue() or self._can_begin() or self._has_ended, REFRESH_S)
+                if block := self._next_to_continue():
+                    self._to_continue.remove(block)
+                    is_new = False
                 elif self._has_ended:
                     self._supply.on_sender_ended()
                     if self._has_given_up and self._segment is not None:
@@ -153,6 +160,8 @@ class BlockSender:
                 number = next(self._numbers)
                 self._in_flight[number] = block
                 self._options.pinned[number] = block.peer
+                if self._count_requests(block.peer) >= BLOCKS_PER_WORKER:
+                    self._supplied.add(block.peer)
             request = BlockRequest(block.first, self._describe(block) if is_new else None)
             numbers = range(number, number + 1)
             ids = NumberedIds(f"{self._context.prefix}block.", numbers)
@@ -162,7 +171,16 @@ class BlockSender:
     def _has_ended(self) -> bool:
         return not self._open and self._supply.has_no_more_blocks
 
+    def _next_to_continue(self) -> _OpenBlock | None:
+        return next((block for block in self._to_continue if block.peer not in self._supplied), None)
+
+    def _count_requests(self, peer: Peer) -> int:
+        """Return the number of a worker's unanswered requests that give it a turn."""
+        return sum(block.peer == peer and not block.is_waiting for block in self._in_flight.values())
+
     def _can_begin(self) -> bool:
+        if self._supplied.issuperset(self._workers):
+            return False
         if self._supply.has_no_more_blocks or not self._supply.wants_blocks(len(self._open)):
             return False
         return bool(self._free_workers())
@@ -171,7 +189,7 @@ class BlockSender:
         """Return the workers that have room for a block, the idlest first."""
         held = Counter(block.peer for block in self._open)
         running = Counter(block.peer for block in self._open if not block.is_waiting)
-        free = [peer for peer in self._workers if running[peer] < BLOCKS_PER_WORKER]
+        free = [peer for peer in self._workers if running[peer] < BLOCKS_PER_WORKER and peer not in self._supplied]
         return sorted((peer for peer in free if held[peer] < MAX_BLOCKS_PER_WORKER), key=held.__getitem__)
 
     def _describe(self, block: _OpenBlock) -> NewBlock:
@@ -210,6 +228,7 @@ class BlockSender:
             stranded = [*self._in_flight.values(), *self._to_continue]
             self._has_given_up |= bool(self._in_flight)
             self._in_flight.clear()
+            self._supplied.clear()
             self._to_continue.clear()
         for block in stranded:
             self._close(block)
@@ -221,6 +240,8 @@ class BlockSender:
             with self._threads.changed:
                 block = self._in_flight.pop(number, None)
                 del self._options.pinned[number]
+                if block is not None and self._count_requests(block.peer) <= FEW_REQUESTS:
+                    self._supplied.discard(block.peer)
             if block is not None:
                 # An error is about the request. Single rows meet it again if it concerns them too.
                 self._on_answer(block, _decode_answer(ending) if isinstance(ending, bytes) else BlockAnswer())

@@ -129,7 +129,10 @@ def _counts_of(sequences: Sequence[int], outcomes: list[Any]) -> list[int]:
     classes = classes_of(outcomes)
     if len(span) == len(sequences) and (classes == {bytes} or outcomes.count(FLAT) == len(outcomes)):
         return []
-    counts = [1 if type(outcome) is bytes else len(outcome) for outcome in outcomes]
+    if bytes in classes:
+        counts = [1 if type(outcome) is bytes else len(outcome) for outcome in outcomes]
+    else:
+        counts = list(map(len, outcomes))
     if len(span) == len(sequences):
         return counts
     by_sequence = dict(zip(sequences, counts, strict=True))
