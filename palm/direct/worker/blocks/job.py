@@ -23,9 +23,9 @@ TURN_NS = 9_000_000
 MAX_ROW_NS = 20_000
 """The time that a row of a block may take. No request to a service is this quick, so a crash repeats few of those."""
 
-SCHEDULER_ROW_NS = 20_000
-"""The further time for a function that is not flat, whose run time includes its codec and PALM's part of middleware.
-These take no simulated time.
+OVERHEAD_ROW_NS = 20_000
+"""The further time for a function that takes a model or is not flat, whose run time includes its codec and PALM's part
+of middleware. These take no simulated time.
 """
 
 MAX_SLOW_TURNS = 16
@@ -78,8 +78,8 @@ class BlockJob:
             instance.host, name, options_of(instance.functions[name]), instance.invoker.stats_of[name]
         )
         self.encoder = AnswerEncoder(self.flat, self.types, has_sinks=first_block.has_sinks)
-        has_overhead = self.flat is None and instance.invoker.context.begins is None
-        self._max_row_ns = MAX_ROW_NS + SCHEDULER_ROW_NS * has_overhead
+        has_overhead = not (self.flat and self.flat.payload_fields) and instance.invoker.context.begins is None
+        self._max_row_ns = MAX_ROW_NS + OVERHEAD_ROW_NS * has_overhead
         self._slow_turns = 0
         self._excess_ns = 0
         """The time that long turns have taken beyond their limit, less the time that later ones have saved."""
