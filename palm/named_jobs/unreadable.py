@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Sequence, cast
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,3 +18,10 @@ class Unreadable:
 
     reason: str
     raw: bytes = b""
+
+
+def raw_bytes_of(records: Sequence[bytes | Unreadable]) -> Sequence[bytes]:
+    """Replace each `Unreadable` with its `raw` bytes. Usually there is none, which needs no Python code for each."""
+    if Unreadable not in map(type, records):
+        return cast(Sequence[bytes], records)
+    return [record.raw if isinstance(record, Unreadable) else record for record in records]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import codecs
-from typing import Any, Iterator, Sequence
+from typing import Iterator
 
 import msgspec
 
@@ -15,7 +15,7 @@ from palm.connectors.files.formats.text import SAMPLE_BYTES
 from palm.connectors.files.read_options import Format
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest
-from palm.named_jobs.unreadable import Unreadable
+from palm.named_jobs.unreadable import raw_bytes_of
 
 
 def open_reader(request: OpenRequest) -> tuple[Reader, Format]:
@@ -34,9 +34,7 @@ def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[
     """
     while count > 0 and size_bytes > 0:
         block = reader.read(count, size_bytes)
-        payloads: Sequence[Any] = block.records
-        if Unreadable in map(type, payloads):
-            payloads = [record.raw if isinstance(record, Unreadable) else record for record in payloads]
+        payloads = raw_bytes_of(block.records)
         block_bytes = sum(map(len, payloads))
         yield block, block_bytes
         if not payloads:

@@ -36,7 +36,7 @@ from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.unreadable import Unreadable
+from palm.named_jobs.unreadable import Unreadable, raw_bytes_of
 from palm.payloads.column_types import Field
 from palm.wire.source_record import Record
 
@@ -243,8 +243,8 @@ class FileSource:
             self._lines.append(block.lines)
             records += block.records
             size += block_bytes
-            for value in as_hashed(reader, block):
-                checksum = crc32(value.raw if isinstance(value, Unreadable) else value, checksum + 1)
+            for value in raw_bytes_of(as_hashed(reader, block)):
+                checksum = crc32(value, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum
         return (add_columns(records, self._constants, self._options.select) if self._constants else records), size
