@@ -53,22 +53,25 @@ def with_blocks(
         return None
     tables, start = [], 0
     for (index, has_escapes), group in groupby(blocks, lambda block: (block[0], b"\\" in block[1])):
-        lines = b",\n".join([*(memoryview(data)[1:-1] for _, data in group), b""])
-        table = None if has_escapes else _parse(lines, schema)
-        if table is None and (table := _decode(lines, schema, types)) is None:
+        arrays = [data for _, data in group]
+        parsed = None if has_escapes else _parse(arrays, schema)
+        # The objects of many blocks at once would take much memory, and keep the garbage collector busy.
+        converted = [_decode(data, schema, types) for data in arrays] if parsed is None else [parsed]
+        if any(table is None for table in converted):
             return None
-        tables += [rows.slice(start, index - start), table]
+        tables += [rows.slice(start, index - start), *converted]
         start = index
     tables = [table for table in (*tables, rows.slice(start)) if len(table)]
     has_one_schema = all(table.schema.equals(written, check_metadata=True) for table in tables)
     return Fitted(schema, tables, []) if has_one_schema else None
 
 
-def _parse(lines: bytes, schema: Schema) -> Any:
-    """Return None if a column or a value needs `_decode`. Each line must end with a comma."""
+def _parse(blocks: list[bytes], schema: Schema) -> Any:
+    """Parse blocks without escapes as one CSV text. Returns None if a column or a value needs `_decode`."""
     as_read = {str(index): _as_read(arrow_type) for index, arrow_type in enumerate(schema.types)}
     if not all(as_read.values()):
         return None
+    lines = b",\n".join([*(memoryview(data)[1:-1] for data in blocks), b""])  # each ends with an empty cell
     with suppress(ValueError):  # which includes pyarrow's error for an invalid value
         table = pyarrow.csv.read_csv(
             pyarrow.py_buffer(lines),
@@ -102,19 +105,26 @@ def _cast(column: Any, arrow_type: Any) -> Any:
     texts = column.combine_chunks()
     if not pyarrow.types.is_decimal(arrow_type):
         return uuid_array(texts, arrow_type)
-    # pyarrow would read a number with an exponent, or with too many digits, modulo 2**128.
-    longest = pyarrow.compute.max(pyarrow.compute.binary_length(texts)).as_py()
-    is_short = longest <= min(arrow_type.scale, arrow_type.precision - arrow_type.scale)
-    if not is_short or texts.buffers()[2].to_pybytes().translate(None, b"0123456789.-"):
+    if not _have_digits_for(texts, arrow_type.precision - arrow_type.scale, arrow_type.scale):
         raise ValueError("a decimal may not fit")
     return texts.cast(arrow_type)
 
 
-def _decode(lines: bytes, schema: Schema, types: dict[str, ColumnType]) -> Any:
+def _have_digits_for(decimals: Any, whole_digits: int, places: int) -> bool:
+    """Whether the texts have no exponent and no more digits than these. pyarrow would read others modulo 2**128."""
+    if decimals.buffers()[2].to_pybytes().translate(None, b"0123456789.-"):
+        return False
+    if pyarrow.compute.max(pyarrow.compute.binary_length(decimals)).as_py() <= min(whole_digits, places):
+        return True  # without the slower pattern
+    matches = pyarrow.compute.match_substring_regex(decimals, rf"^-?\d{{0,{whole_digits}}}(\.\d{{0,{places}}})?$")
+    return bool(pyarrow.compute.all(matches).as_py())
+
+
+def _decode(block: bytes, schema: Schema, types: dict[str, ColumnType]) -> Any:
     """Convert the results as a direct job does. Returns None if they could change the schema, or be rejected."""
     fields = flat_fields({name: _hint_for(column_type) for name, column_type in types.items()})
     row_type = GenericAlias(tuple, tuple(field.hint for field in fields.values()))
-    rows = msgspec.json.Decoder(row_type).decode_lines(b"[" + lines[:-2].replace(b",\n", b"]\n[") + b"]")
+    rows = msgspec.json.Decoder(row_type).decode_lines(block.replace(b",\n", b"]\n["))
     columns = dict(zip(fields, map(list, zip(*rows, strict=True)), strict=True))
     fitted = fit_flat_results(fields, columns, schema, types, None)
     return fitted and fitted.tables[0]

@@ -74,7 +74,6 @@ class RecordFolder:
         self._type_check: TypeCheck | None = None
         self._inherited_floats: Schema | None = None
         self._early_listing: BackgroundCall[list[str]] | None = None
-        """The serialized schema of the last Parquet file of this run."""
         self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
