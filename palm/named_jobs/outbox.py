@@ -39,7 +39,7 @@ several to keep up.
 """
 
 MAX_BLOCK_OUTPUT_BYTES = 8 << 20
-"""The size limit for blocks that a sink takes whole. The fixed cost of a file would otherwise dominate."""
+"""The size limit for blocks that a sink converts without splitting them. A file's fixed cost would dominate."""
 
 MAX_UPLOAD_OUTPUT_BYTES = 16 << 20
 """The size limit for results that each become an object in a bucket. Only the uploads of one write overlap."""

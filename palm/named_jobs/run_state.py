@@ -113,9 +113,9 @@ class RouteTraits:
     first_chunks: FirstChunks | None = None
     """Watches the failures of a job that has delivered nothing before this run."""
     flat_blocks: dict[int, dict[int, bytes]] = field(default_factory=dict)
-    """For each sink that takes blocks, by its index, the `data` of those that it has yet to write, by their `first`.
+    """The `data` of unwritten blocks of flat results, by the sink's index and then by the first sequence number.
 
-    It has only blocks of flat results with this run's `types`, which a block in the journal need not have.
+    All of them have this run's `types`, which a block in the journal need not have.
     """
     is_reducing: bool = False
     """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""

@@ -323,6 +323,18 @@ def test_large_results_are_divided_among_answers_without_repeating_a_call(sim, i
     assert 1799 in in_blocks and max(sizes) <= 2 << 20
 
 
+def test_rows_whose_answer_cannot_be_encoded_go_singly(sim, in_blocks, monkeypatch):
+    def fail(cells, width):
+        raise MemoryError
+
+    monkeypatch.setattr(answers, "encode_fields", fail)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    run = sim.client().run("job", write_stays(sim), "hotel.plain")
+
+    assert run.ledger.delivered == ROWS < sim.count("handling") and not in_blocks
+
+
 def test_table_in_the_journal_rejects_single_rows_of_a_block(sim, in_blocks):
     with sim.journal.transaction() as tx:
         tx.execute("CREATE TABLE stays (id INTEGER PRIMARY KEY CHECK (id <> 2500), guest TEXT, nights INTEGER)")

@@ -270,7 +270,7 @@ def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[b
 
 
 _flat_outcome = lru_cache(maxsize=64)(FLAT.__mul__)
-"""Returns the outcome of a row with so many flat results. New tuples would trigger garbage collections."""
+"""Returns the outcome of a row with a given number of flat results. New tuples would trigger collections."""
 
 
 def _encode_rest(

@@ -23,8 +23,8 @@ class ResultBlock(Struct, array_like=True, gc=False):
     Attributes:
         counts: The number of results of each message, or `NO_OUTCOME`. It is empty if each has exactly one.
         names: The fields of the results, if all are JSON objects with the same fields.
-        data: With `names`, one JSON array with the fields of all results, to which `encode_fields` adds a line for
-            each. Otherwise the results, as MessagePack.
+        data: With `names`, one JSON array with the fields of all results, each result on its own line
+            (0.17.0 wrote one line). Otherwise the results, as MessagePack.
     """
 
     first: int

@@ -33,10 +33,10 @@ from palm.named_jobs.sender_context import SenderContext
 BLOCKS_PER_WORKER = 6
 """A worker runs one block while the answers about the others travel."""
 
-FEW_REQUESTS = 2
-"""A worker that has had a request for each block gets the next ones together, once only so many are left. That costs
-both sides much less than one at a time. An answer leads to a request through three of the client's threads, each of
-which may wait 5 ms for the GIL, so the worker needs these turns meanwhile.
+REFILL_AT_REQUESTS = 2
+"""The number of unanswered requests at which a busy worker gets its next ones, all together. That costs both sides less
+than one at a time. An answer leads to a request through three of the client's threads, each of which may wait 5 ms for
+the GIL, so the worker needs these turns meanwhile.
 """
 
 MAX_BLOCKS_PER_WORKER = 16
@@ -124,7 +124,7 @@ class BlockSender:
         self._in_flight: dict[int, _OpenBlock] = {}
         """The block of each request, by the request's sequence number."""
         self._supplied: set[Peer] = set()
-        """The workers that get no request until they have `FEW_REQUESTS`."""
+        """The workers that get no request until at most `REFILL_AT_REQUESTS` are unanswered."""
         self._numbers = count()
         self._segment: Segment | None = None
         self._has_given_up = False
@@ -240,7 +240,7 @@ class BlockSender:
             with self._threads.changed:
                 block = self._in_flight.pop(number, None)
                 del self._options.pinned[number]
-                if block is not None and self._count_requests(block.peer) <= FEW_REQUESTS:
+                if block is not None and self._count_requests(block.peer) <= REFILL_AT_REQUESTS:
                     self._supplied.discard(block.peer)
             if block is not None:
                 # An error is about the request. Single rows meet it again if it concerns them too.

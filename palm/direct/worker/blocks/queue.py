@@ -277,22 +277,35 @@ class _Block:
         answer = BlockAnswer(is_slow=is_slow)
         message, calls = self.message, self._calls
         assert message is not None, "only a request is answered"
-        self.message = None
         answer.unreadable, self._unreadable = self._unreadable, {}
         if calls is not None:
             calls.collect()
-            self._job.encoder.fill(answer, calls.ended)
+            try:
+                self._job.encoder.fill(answer, calls.ended)
+            except Exception as error:  # a single row's encoder reports it as that row's failure
+                self._return_after(error)
+                return
             if answer.is_slow:
                 calls.return_unstarted()
             answer.returned, calls.returned = answer.returned + calls.returned, []
             answer.has_more = calls.has_unstarted or calls.has_news or calls.is_running
             answer.is_waiting = not calls.has_unstarted
+        self.message = None
         self._queue.send(message, answer)
         if answer.has_more:
             self._set_timer(KEEP_NS, self.close)
             self._end_turn()
         else:
             self.close()
+
+    def _return_after(self, error: Exception) -> None:
+        """Answer that the rest of the block must go row by row."""
+        text = format_exception_line(type(error).__name__, str(error))
+        self._instance.invoker.context.warn(f"the rows of a block will run one by one: {text}")
+        message, self.message = self.message, None
+        assert message is not None, "only a request is answered"
+        self._queue.send(message, BlockAnswer(is_slow=True))
+        self.close()
 
     # -- helpers ------------------------------------------------------------------------------------------------------
 
@@ -310,11 +323,7 @@ class _Block:
             if self.message is None:
                 self._end_turn()
             elif isinstance(error := values[0], Exception):
-                text = format_exception_line(type(error).__name__, str(error))
-                self._instance.invoker.context.warn(f"the rows of a block will run one by one: {text}")
-                message, self.message = self.message, None
-                self._queue.send(message, BlockAnswer(is_slow=True))
-                self.close()
+                self._return_after(error)
             else:
                 on_end(values[0])
 
