@@ -135,8 +135,8 @@ def test_usual_values_need_no_python_objects(monkeypatch):
     monkeypatch.delattr(block_tables, "_decode")
     row = (1, 0.5, True, "a, b", Decimal("-19.99"), date(2026, 1, 2), time(3), datetime(2026, 1, 2, 3, 4), UUID(int=7))
     results, rows = Results(map(type, row)), [row, (None,) * len(row)]
-    stored = results.fit(rows, None).schema
+    expected = results.fit(rows, None)
 
-    converted = block_tables.with_blocks(None, 0, [(0, results.block(rows))], stored, results.types)
+    converted = block_tables.with_blocks(None, 0, [(0, results.block(rows))], expected.schema, results.types)
 
-    assert [tuple(row.values()) for row in pyarrow.concat_tables(converted.tables).to_pylist()] == rows
+    assert content_of(converted) == content_of(expected)
