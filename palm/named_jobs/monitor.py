@@ -9,15 +9,15 @@ from typing import Callable
 class Monitor:
     """Like `threading.Condition`, for threads that wait for different things.
 
-    A busy job changes its state thousands of times a second, and waking each of its threads to look would take more
-    CPU time than most changes. So the thread that has made a change evaluates the others' conditions, which must only
-    read the state.
+    A busy job changes its state thousands of times a second, and waking each of its threads to check its condition
+    would take more CPU time than most changes. So the thread that has made a change evaluates the others' conditions,
+    which must only read the state.
     """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._depth = 0
-        """How often the thread that holds the lock has acquired it."""
+        """How many times the thread that holds the lock has acquired it."""
         self._has_changed = False
         self._waiters: dict[threading.Condition, Callable[[], object]] = {}
 

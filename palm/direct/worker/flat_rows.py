@@ -152,7 +152,7 @@ class SliceLimit(Protocol):
     slice_ends_at: float
 
     def is_cancelled(self) -> bool:
-        """Whether a running row is no longer needed. That also ends its slice."""
+        """Whether a running row is no longer needed. If so, `is_slice_over` must soon become true."""
         ...
 
 

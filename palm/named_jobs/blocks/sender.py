@@ -36,7 +36,7 @@ BLOCKS_PER_WORKER = 6
 REFILL_AT_REQUESTS = 2
 """The number of unanswered requests at which a busy worker gets its next ones, all together. That costs both sides less
 than one at a time. An answer leads to a request through three of the client's threads, each of which may wait 5 ms for
-the GIL, so the worker needs these turns meanwhile.
+the GIL, so the remaining requests keep the worker busy.
 """
 
 MAX_BLOCKS_PER_WORKER = 16

@@ -39,8 +39,8 @@ def with_blocks(
     stored: Schema | None,
     types: ColumnType,
 ) -> Fitted | None:
-    """Insert each block before the fitted result that has its index. Returns None unless all leave the schema as it is,
-    in which case a survey of all results would have chosen the same.
+    """Insert each block before the fitted result that has its index. Returns None if one may change the schema.
+    Otherwise a survey of all results would have chosen the same schema.
 
     The blocks must come from a function whose return hint has the `types`, because the parser ignores quote marks.
     """
