@@ -30,10 +30,10 @@ from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
 
-BLOCKS_PER_WORKER = 6
+BLOCKS_PER_WORKER = 8
 """A worker runs one block while the answers about the others travel."""
 
-REFILL_AT_REQUESTS = 2
+REFILL_AT_REQUESTS = 5
 """The number of unanswered requests at which a busy worker gets its next ones, all together. That costs both sides less
 than one at a time. An answer leads to a request through three of the client's threads, each of which may wait 5 ms for
 the GIL, so the remaining requests keep the worker busy.
