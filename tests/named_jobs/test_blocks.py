@@ -192,7 +192,7 @@ def test_finished_blocks_are_freed_without_the_garbage_collector(sim, in_blocks,
     finally:
         gc.enable()
 
-    assert kept <= sender.BLOCKS_PER_WORKER < len(blocks) - 2  # threads keep the context of their last call
+    assert kept <= 4 < len(blocks) - 2  # threads keep the context of their last call
 
 
 def test_poison_row_is_isolated(sim, in_blocks):
