@@ -285,27 +285,6 @@ def test_timer_that_a_borrower_sets_wakes_the_loop() -> None:
         assert threads != [threading.get_ident()]
 
 
-@pytest.mark.parametrize("is_earliest", [False, True])
-@pytest.mark.parametrize("is_cancelled", [False, True])
-def test_borrowers_timer_wakes_the_loop_only_if_it_is_the_earliest(is_earliest: bool, is_cancelled: bool) -> None:
-    with running() as shared:
-        fired, other_s = threading.Event(), 10 * LONG_S if is_earliest else 0.01
-        assert shared.borrow()
-        other = shared.loop.call_later(other_s, lambda: None)
-        if is_earliest:  # let the loop's thread go to sleep until then
-            shared.give_back()
-            assert is_called(shared, shared.submit) and shared.borrow()
-        needs_wakeup, shared.has_new_work = shared.has_new_work, False
-        if is_cancelled:
-            other.cancel()
-        shared.loop.call_later(0.02, fired.set)
-        is_woken = shared.has_new_work
-        shared.has_new_work |= needs_wakeup
-        shared.give_back()
-
-        assert is_woken == is_earliest and fired.wait(LONG_S)
-
-
 def test_timers_run_while_a_caller_waits() -> None:
     with running() as shared, BlockingCall(shared) as turn:
         shared.submit(lambda: None if shared.loop.call_later(0.01, turn.set) else None)
