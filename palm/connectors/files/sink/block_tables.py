@@ -100,8 +100,11 @@ def _as_read(arrow_type: Any) -> Any:
 
 
 def _cast(column: Any, arrow_type: Any) -> Any:
-    if column.type == arrow_type or column.null_count == len(column):
-        return column if column.type == arrow_type else pyarrow.nulls(len(column), arrow_type)
+    """Convert a parsed column to the type that is written. Raises ValueError if that could change a value."""
+    if column.type == arrow_type:
+        return column
+    if column.null_count == len(column):
+        return pyarrow.nulls(len(column), arrow_type)
     texts = column.combine_chunks()
     if not pyarrow.types.is_decimal(arrow_type):
         return uuid_array(texts, arrow_type)
