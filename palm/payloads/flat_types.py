@@ -104,7 +104,7 @@ def flat_type(hint: Any) -> FlatType | None:
         return FlatType(type(arguments[0]), is_optional, choices=arguments)
     if not isinstance(member, type):
         return None
-    if _name_of(member) in _SCALARS:
+    if name_of(member) in _SCALARS:
         # The simulator's `date` and `datetime` have the names of the real classes, and create instances of those.
         return FlatType(time_class(member) or member, is_optional)
     return FlatType(member, is_optional) if _is_plain_enum(member) else None
@@ -220,7 +220,7 @@ def _check_of(field: FlatType, variable: str, max_chars: int | None, scope: dict
         if max_chars is not None:
             conditions.append(str(all(len(str(member.value)) < max_chars for member in field.cls)))
     else:
-        scalar = _SCALARS[_name_of(field.cls)]
+        scalar = _SCALARS[name_of(field.cls)]
         conditions.append(scalar.is_exact.format(variable))
         if max_chars is not None:
             conditions.append(scalar.is_writable.format(variable, max_chars=max_chars))
@@ -244,7 +244,7 @@ def _list_conditions(item: FlatType, variable: str, max_chars: int | None, scope
     return [f"len({variable}) <= {max_items}", f"{variable}_has_valid_items({variable})"]
 
 
-def _name_of(cls: type) -> str:
+def name_of(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -15,6 +15,11 @@ from hypothesis import strategies as st
 from palm.direct.worker.flat_rows import encode_cells
 from palm.payloads.pydantic.flat_models import model_fields
 
+
+def zone_with_minutes(minutes):
+    return timezone(timedelta(minutes=minutes))
+
+
 VALUES = {
     bool: st.booleans(),
     int: st.integers(-(2**63) + 1, 2**63 - 1),
@@ -23,7 +28,7 @@ VALUES = {
     Decimal: st.decimals(allow_nan=False, allow_infinity=False),
     date: st.dates(),
     time: st.times(),
-    datetime: st.datetimes(timezones=st.sampled_from([None, UTC])),
+    datetime: st.datetimes(timezones=st.sampled_from([None, UTC]) | st.integers(-1439, 1439).map(zone_with_minutes)),
     timedelta: st.timedeltas(timedelta(days=-300), timedelta(days=300)),
     UUID: st.uuids(),
     list[float]: st.lists(st.floats(allow_nan=False, allow_infinity=False), max_size=3),

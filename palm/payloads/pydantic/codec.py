@@ -332,15 +332,22 @@ class _Codec:
 
     def decode(self, payload: bytes) -> Any:
         try:
-            if (
-                marks.TAB in payload
-                or ("decimal" in self._traits.kinds and _LONG_NUMBER.search(payload))
-                or (self._traits.may_have_time_keys and _NANOSECOND_KEY.search(payload))
-            ):
-                return self._decode_marked(payload)
-            return self._adapter.validator.validate_json(payload)
+            return self._decode_marked(payload) if marks.TAB in payload else self._decode_unmarked(payload)
         except (ValueError, RecursionError) as error:
             raise BadPayload(describe_error(error)) from None
+
+    @cached_property
+    def _decode_unmarked(self) -> Callable[[bytes], Any]:
+        """pydantic's own decoder, unless the hint has values that it may shorten."""
+        has_decimals, may_have_time_keys = "decimal" in self._traits.kinds, self._traits.may_have_time_keys
+        validate = self._adapter.validator.validate_json
+
+        def decode(payload: bytes) -> Any:
+            if has_decimals and _LONG_NUMBER.search(payload) or may_have_time_keys and _NANOSECOND_KEY.search(payload):
+                return self._decode_marked(payload)
+            return validate(payload)
+
+        return decode if has_decimals or may_have_time_keys else validate
 
     def _decode_marked(self, payload: bytes) -> Any:
         traits = self._traits

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from palm.payloads.flat_types import Fields, flat_fields
+from palm.payloads.flat_types import Fields, flat_fields, name_of
 from palm.payloads.pydantic.traits import schema_parts
 
 _PLAIN_SETTINGS = {
@@ -27,6 +27,11 @@ _PLAIN_KINDS = {
     *("bool", "int", "float", "str", "date", "datetime", "time", "timedelta", "decimal", "uuid"),
     *("enum", "literal", "list"),
 }
+_SAME_SPELLING = {
+    *("builtins.bool", "builtins.int", "builtins.str", "datetime.date", "datetime.datetime", "datetime.time"),
+    "uuid.UUID",
+}
+"""The classes whose flat values pydantic and msgspec write alike. This layer may not import `datetime`."""
 
 _split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
@@ -69,7 +74,7 @@ def _column_encoders(model: Any) -> dict[int, Callable[[list[Any]], bytes]]:
     return {
         index: TypeAdapter(lists[name]).serializer.to_json
         for index, (name, field) in enumerate(flat_fields(hints).items())
-        if field.cls not in (bool, int, str)
+        if name_of(field.scalar_class) not in _SAME_SPELLING
     }
 
 
