@@ -52,6 +52,8 @@ _UNIFORM_TYPES = {
     MIXED,
 }  # fmt: skip
 """The types of source columns whose JSON encoding suits every function."""
+_MICROSECOND_TYPES = ("date32", NAIVE_TIMESTAMP, UTC_TIMESTAMP)
+"""The types of times that cannot have nanoseconds."""
 _MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
 _UNMARKED_BASE64 = re.compile(rb'"([^"]*)": ?("(?:[\w+/-]{4})*[\w+/-]{2}[\w+/=-]{2}")(?!\t)')
 _LONG_FRACTION = re.compile(rb'\.\d{7,}+["ZzS+-]')
@@ -312,28 +314,38 @@ class JobTypes:
         if not set(map(type, values)) <= {bytes, Unreadable}:
             self.add_values(values if self._has_sinks else ())
             return {}
+        return _recode_rows(payloads, self._columns_to_adapt())
+
+    def may_misread(self, columns: Mapping[str, ColumnType]) -> bool:
+        """Whether `adapt` or `find_nanoseconds` may change or refuse a row whose values have exactly these types."""
+        times = [columns[name] for name in self._time_columns() if name in columns]
+        return bool(self._columns_to_adapt()) or any(found not in _MICROSECOND_TYPES for found in times)
+
+    def _columns_to_adapt(self) -> dict[str, tuple[ColumnType, ColumnType]]:
         source = self.source if isinstance(self.source, dict) else {}
         if scalars_in(source) <= _UNIFORM_TYPES:
             return {}
-        columns = {
+        return {
             name: (source.get(name), field.type)
             for name, field in (self.payload() or {}).items()
             if field.type not in (None, "string", source.get(name))
             and not scalars_in(source.get(name)) <= _UNIFORM_TYPES
         }
-        return _recode_rows(payloads, columns)
 
     def find_nanoseconds(self, payloads: list[bytes]) -> dict[int, str]:
         """Return the reason for each payload, by index, that has a time which the first function would shorten."""
         needs_request = 0 not in self._columns  # `payload` would have to ask the server
         if needs_request and not _LONG_FRACTION.search(b" ".join(payloads)):
             return {}
-        columns = {
+        columns = self._time_columns()
+        return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
+
+    def _time_columns(self) -> dict[str, tuple[ColumnType, ColumnType]]:
+        return {
             name: (None, field.type)
             for name, field in (self.payload() or {}).items()
             if not TIME_KINDS.isdisjoint(map(kind_of, scalars_in(field.type)))
         }
-        return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
 
     def load(self, tx: Transaction, job: int) -> None:
         stored = JobRecords(job, RecordKind.SOURCE_TYPES).load(tx, [_SOURCE_TYPES_KEY, _ARROW_TYPES_KEY])

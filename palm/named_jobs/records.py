@@ -19,7 +19,7 @@ from palm.core.text.printable import encodable
 from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarge
 from palm.messaging.message_errors import rebuild_error
 from palm.messaging.payloads import encoded_payload
-from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.blocks.raw_rows import NO_LAYOUT, RawRows
 from palm.named_jobs.blocks.results import ResultBlock
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.source_records import Records, select_records
@@ -140,8 +140,10 @@ def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequ
 
 
 def pack_payloads(type_codes: str, payloads: Sequence[bytes] | RawRows) -> bytes:
-    """Encode a chunk's payloads. Raw rows are a third item, so that release 0.16.0 fails instead of misreading them."""
-    return pack(("", (), payloads) if isinstance(payloads, RawRows) else (type_codes, list(payloads)))
+    """Encode a chunk's payloads. Unparsed rows are a third item, which release 0.16.0 cannot misread."""
+    if not isinstance(payloads, RawRows):
+        return pack((type_codes, list(payloads)))
+    return pack(("", payloads.text.splitlines()) if payloads.layout == NO_LAYOUT else ("", (), payloads))
 
 
 def load_results(tx: Transaction, job: int, start: int) -> Results:

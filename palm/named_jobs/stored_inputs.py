@@ -6,7 +6,7 @@ from typing import Sequence
 
 import msgspec
 
-from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.blocks.raw_rows import NO_LAYOUT, RawRows
 from palm.named_jobs.records import Chunk, NumberedIds, load_results, result_ids, results_of, unpack
 from palm.named_jobs.source_records import Records
 from palm.named_jobs.unreadable import Unreadable
@@ -58,6 +58,8 @@ def load_identified_results(
 
 def parse_rows(rows: RawRows) -> tuple[Sequence[bytes], dict[int, str]]:
     """Return the payload of each row, and the reason for each row that cannot be sent, by its index."""
+    if rows.layout == NO_LAYOUT:
+        return rows.text.splitlines(), {}
     # A process that only reads the journal has no source that could supply the parser.
     from palm.connectors.files.formats.raw_csv import parse_raw_rows
 

@@ -16,7 +16,7 @@ import pyarrow.parquet
 import pytest
 
 from palm import Files
-from palm.connectors.files.formats import raw_csv
+from palm.connectors.files.formats import raw_csv, raw_parquet
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.sink.record_folder import RecordFolder
 from palm.errors import ClientClosed
@@ -43,6 +43,7 @@ def shrink_limits(patch):
     patch.setattr("palm.named_jobs.commit.CHUNK_MESSAGES", 64)
     patch.setattr("palm.direct.worker.blocks.calls.PORTION_ROWS", 16)
     patch.setattr(raw_csv, "MAX_ROWS", 40)
+    patch.setattr(raw_parquet, "MIN_GROUP_ROWS", 20)
     patch.setattr(trials, "SAMPLE_ROWS", 8)
     patch.setattr(trials, "MAX_ROW_S", 1)
     patch.setattr(trials, "MIN_PAUSE_ROWS", 16)
@@ -88,7 +89,7 @@ def write_input(rng, folder):
     for number, suffix in enumerate([".csv", *rng.sample([".csv", ".csv.gz", ".tsv", ".jsonl", ".parquet"], 2)]):
         rows, path = generate_rows(rng, ids), folder / f"{number}{suffix}"
         if suffix == ".parquet":
-            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path, row_group_size=40)
         elif suffix == ".jsonl":
             lines = [json.dumps(row, default=str) + "\n" for row in rows]
             lines.insert(rng.randrange(1, len(lines)), rng.choice(["", "\n", "{broken\n"]))
@@ -115,6 +116,7 @@ def observe(patch):
 
     note(dispatcher.Dispatcher, "on_answer", describe_answer)
     note(CsvRows, "read_unparsed", lambda text, *_: ["raw rows"] if text else [])
+    note(raw_parquet.RawParquetReader, "read", lambda rows, _: ["raw rows of Parquet"] if rows else [])
     note(RecordFolder, "write_with_blocks", lambda is_written, *_: ["tables"] if is_written else [])
 
 
@@ -208,3 +210,10 @@ def test_tables_of_blocks_equal_single_rows_under_faults():
     """Only one random example in five converts a block to a table, so these seeds are chosen."""
     for seed in 3, 5, 13:
         compare("plain", seed, with_faults=True)
+
+
+@pytest.mark.reaches("a fault", "raw rows of Parquet")
+def test_raw_rows_of_parquet_equal_single_rows_under_faults():
+    """Few random examples have a large Parquet file, so these seeds are chosen."""
+    for seed in 2, 17, 23:
+        compare("model", seed, with_faults=True)

@@ -1,8 +1,11 @@
-"""`RawRows`, the lines of a CSV file that the journal stores, and a worker receives, before anybody has parsed them."""
+"""`RawRows`, rows of a file that a job passes on as one text: unparsed lines of CSV, or the JSON of Parquet rows."""
 
 from __future__ import annotations
 
 from msgspec import Struct
+
+NO_LAYOUT = b""
+"""The layout of lines that are finished payloads. The journal stores them as such."""
 
 
 class RawRows(Struct, frozen=True):

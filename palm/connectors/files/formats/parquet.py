@@ -8,7 +8,7 @@ from bisect import bisect_left
 from decimal import Decimal
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, BinaryIO, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, Callable, Collection, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
 import msgspec
 
@@ -52,6 +52,17 @@ _NANOSECOND_TIME = re.compile(rb'("\d\d:\d\d:\d\d)(?:\.000000|(\.\d{6}))\d{3}"')
 
 _decode_cells = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode_json = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
+_encode_lines = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode_lines
+
+
+class _Lines(NamedTuple):
+    """The payloads of a whole batch, each with a line feed."""
+
+    rows: int
+    text: bytes
+
+
+_Run = _Lines | list[Any]
 
 
 class ParquetRows:
@@ -104,16 +115,14 @@ class ParquetRows:
         self._columns = _Columns(self._schema, job_types.payload)
         self.types = self._columns.types | {names[name]: None for name in self._file.untyped_columns}
         self.nanosecond_times = self._columns.nanosecond_times
-        self._runs: Iterator[list[Any]] | None = None
+        self._runs: Iterator[_Run] | None = None
         self._unread: list[Any] = []
         """The rest of the latest of the `_runs`."""
         self._chunks: Any = None
 
     def read(self, count: int, size_bytes: int) -> Block:
-        if self._runs is None:
-            self._runs = self._encode_rows()
         records: list[bytes | Unreadable] = []
-        while len(records) < count and size_bytes > 0 and (run := self._unread or next(self._runs, [])):
+        while len(records) < count and size_bytes > 0 and (run := self._unread or _payloads_in(self._next_run())):
             sizes = [len(run[0].raw)] if isinstance(run[0], Unreadable) else map(len, run[: count - len(records)])
             totals = list(accumulate(sizes))
             taken = min(len(totals), bisect_left(totals, size_bytes) + 1)
@@ -122,6 +131,25 @@ class ParquetRows:
             self._next_row += taken
             size_bytes -= totals[taken - 1]
         return Block(range(self._next_row - len(records) + 1, self._next_row + 1), records)
+
+    def read_lines(self, max_bytes: int) -> bytes:
+        """Return the next batch as JSON Lines, or nothing if `read` must return the next rows."""
+        run = self._unread or self._next_run()
+        if isinstance(run, _Lines) and len(run.text) <= max_bytes:
+            self._next_row += run.rows
+            return run.text
+        self._unread = _payloads_in(run)
+        return b""
+
+    @property
+    def unread_rows(self) -> int:
+        """The number of rows after which `read_lines` may succeed again, or 0 if that is not known."""
+        return self._recent_end - self._next_row if self._unread else 0
+
+    def _next_run(self) -> _Run:
+        if self._runs is None:
+            self._runs = self._encode_rows()
+        return next(self._runs, [])
 
     def read_chunk(self, chunk_rows: int, size_bytes: int, stop_row: int | None = None) -> Any:
         """Return the next rows as an Arrow table, or None at the end of the file. The table ends at the next multiple
@@ -170,7 +198,7 @@ class ParquetRows:
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
         return self._job_types.encode_row(self._columns.with_objects(row))
 
-    def _encode_rows(self) -> Iterator[list[Any]]:
+    def _encode_rows(self) -> Iterator[_Run]:
         """Yield runs of payloads. An `Unreadable` is a run of its own."""
         for batch in self._batches(_MAX_ENCODED_ROWS, _BATCH_BYTES):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
@@ -179,26 +207,30 @@ class ParquetRows:
             self._recent_end = self._next_row + len(batch)
             columns = _cells_by_name(batch)
             together = self._encode_together(batch, columns)
-            runs: Iterable[list[Any]] = [together] if together else ([one] for one in self._encode_each(batch, columns))
+            runs: Iterable[_Run] = [together] if together else ([one] for one in self._encode_each(batch, columns))
             if self._chunk and self.nanosecond_times:  # these sizes decide where the chunks of a stored range end
-                runs = (list(map(self.without_nanoseconds, run)) for run in runs)
+                runs = (list(map(self.without_nanoseconds, _payloads_in(run))) for run in runs)
             yield from runs
 
     @cached_property
     def _record_class(self) -> Callable[..., Any] | None:
         return None if self._columns.has_maps else record_class_for(self._schema.names)
 
-    def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> list[bytes]:
-        """Return the payloads of all rows, or nothing if they must be encoded one by one."""
-        if not columns or self._record_class is None or batch.get_total_buffer_size() > _MAX_ENCODED_BYTES:
-            return []
+    def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> _Lines | None:
+        """Return the payloads of all rows, or None if they must be encoded one by one."""
+        if (
+            not any(columns.values())
+            or self._record_class is None
+            or batch.get_total_buffer_size() > _MAX_ENCODED_BYTES
+        ):
+            return None
         try:
             for field in batch.schema:
                 if re.search("float|double|extension", str(field.type)):
                     check_finite(columns[field.name], str)
-            return list(map(_encode_json, map(self._record_class, *columns.values())))
+            return _Lines(len(batch), _encode_lines(map(self._record_class, *columns.values())))
         except (*_CONVERSION_ERRORS, AttributeError):
-            return []
+            return None
 
     def _encode_each(self, batch: Any, columns: dict[str, list[Any]]) -> Iterator[bytes | Unreadable]:
         from palm.connectors.files.formats.parquet_cells import exact_rows  # imports pyarrow
@@ -260,6 +292,10 @@ class _Columns:
     def with_objects(self, row: dict[str, Any]) -> dict[str, Any]:
         """Replace the lists of pairs that pyarrow returns for maps. Raises ValueError if a map has a key twice."""
         return dict(_with_objects(row, self._nested)) if self._nested else row
+
+
+def _payloads_in(run: _Run) -> list[Any]:
+    return run.text.splitlines() if isinstance(run, _Lines) else run
 
 
 def _cells_by_name(batch: Any) -> dict[str, list[Any]]:

@@ -17,8 +17,10 @@ from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
+from palm.connectors.files.formats.line_formats import join_lines
 from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.raw_csv import RawReader
+from palm.connectors.files.formats.raw_parquet import RawParquetReader
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
@@ -49,7 +51,7 @@ BATCH_BYTES = 4 << 20
 """A batch of records ends as soon as its total size reaches this limit."""
 
 SAMPLE_RECORDS = 256
-"""How many of a large CSV file's first records are parsed at once, to see whether any is readable."""
+"""How many of a large file's first records are parsed at once, to see whether any is readable."""
 MAX_RAW_RUNS = 128
 """Bounds the size of a position. The rest of a file with more unusual passages is parsed at once."""
 
@@ -122,7 +124,7 @@ class FileSource:
         self._lines: list[Sequence[Any]] = []
         """The lines of the records that were read last, for each block."""
         self._format: Format = "whole"
-        self._raw: RawReader | None = None
+        self._raw: RawReader | RawParquetReader | None = None
         """Set if the current file may be read as `RawRows`."""
         self._has_readable_record = False
 
@@ -196,7 +198,7 @@ class FileSource:
             return RecordBatch(payloads, self._position(), ids or None, origins)
         return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
 
-    def _next_raw_rows(self, reader: RawReader) -> Batch | None:
+    def _next_raw_rows(self, reader: RawReader | RawParquetReader) -> Batch | None:
         rows, current = reader.read(), self._current
         if rows is None:
             return None
@@ -313,7 +315,9 @@ class FileSource:
         self._chunks = chunks.ChunkReader(
             file.name, self._reader, self._format, self._options, self._constants, self._types, checks
         )
-        self._raw = RawReader.of(request, self._reader) if self.may_return_raw_rows and not self._constants else None
+        self._raw = None
+        if self.may_return_raw_rows and not self._constants:
+            self._raw = RawReader.of(request, self._reader) or RawParquetReader.of(request, self._reader)
         return True
 
     def _prepare_file(self, index: int) -> None:
@@ -424,11 +428,11 @@ class FileSource:
 
     def _skip_raw_rows(self, stop: int) -> None:
         current, reader = self._current, self._reader
-        while current.records < stop and not current.is_at_end and isinstance(reader, CsvRows):
-            lines = reader.text.read_lines(min(stop - current.records, BATCH_RECORDS), BATCH_BYTES)
-            current.checksum = zlib.crc32("".join(lines).encode(errors="surrogatepass"), current.checksum)
-            current.records += len(lines)
-            current.is_at_end = not lines
+        while current.records < stop and not current.is_at_end and isinstance(reader, CsvRows | ParquetRows):
+            count, text = _read_text(reader, min(stop - current.records, BATCH_RECORDS))
+            current.checksum = zlib.crc32(text, current.checksum)
+            current.records += count
+            current.is_at_end = not count
 
     def _matches_without_hints(self, saved: Position) -> bool:
         """Like `_skip_to`, for records that the earlier run sent as strings, before the function had its type hints."""
@@ -439,6 +443,15 @@ class FileSource:
         self._open_next()
         self._skip_to(saved)
         return is_same
+
+
+def _read_text(reader: CsvRows | ParquetRows, count: int) -> tuple[int, bytes]:
+    """Read up to `count` records. Returns their number, and the text that they have as `RawRows`."""
+    if isinstance(reader, CsvRows):
+        lines = reader.text.read_lines(count, BATCH_BYTES)
+        return len(lines), "".join(lines).encode(errors="surrogatepass")
+    records = reader.read(count, BATCH_BYTES).records
+    return len(records), join_lines(raw_bytes_of(records))
 
 
 def content_version(file: FileInfo) -> str:
