@@ -17,8 +17,8 @@ import pytest
 
 from palm import Files, Table
 from palm.connectors.files.formats import raw_csv
-from palm.direct.worker.blocks import answers, calls
-from palm.direct.worker.blocks.job import TURN_NS
+from palm.direct.worker.blocks import answers, calls, queue
+from palm.direct.worker.blocks.job import TURN_NS, BlockJob
 from palm.errors import DeadLettered
 from palm.named_jobs import outbox
 from palm.named_jobs.blocks import dispatcher, sender, trials
@@ -143,6 +143,26 @@ def test_blocks_end_if_a_few_slow_rows_make_the_function_slow(sim, in_blocks, fu
     assert 1999 in in_blocks and 4400 not in in_blocks
 
 
+@pytest.mark.parametrize(
+    ("function", "service_us", "stays"), [("model", 35, True), ("model", 45, False), ("record", 25, False)]
+)
+def test_function_that_takes_a_model_has_more_time(sim, in_blocks, monkeypatch, function, service_us, stays):
+    create = BlockJob.__init__
+
+    def create_as_in_production(self, worker, block):
+        with monkeypatch.context() as patch:  # simulated decoding takes no time, and so has no allowance
+            invoker = worker.instance.invoker
+            patch.setattr(invoker, "context", dataclasses.replace(invoker.context, begins=None))
+            create(self, worker, block)
+
+    monkeypatch.setattr(BlockJob, "__init__", create_as_in_production)
+    sim.serve(Hotel, name="hotel", service_s=service_us / 1e6)
+
+    sim.client().run("job", write_stays(sim, 9000), f"hotel.{function}")
+
+    assert in_blocks and (len(in_blocks) > 7000) == stays
+
+
 def test_one_delay_does_not_end_blocks(sim, in_blocks):
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     sim.when("handling", lambda name: sim.freeze(name, 0.2), nth=2000)
@@ -214,6 +234,17 @@ def test_crash_repeats_at_most_one_answer_and_a_drain_nothing(sim, in_blocks, fa
 
     assert sim.client().run("job", write_stays(sim, 6000), "hotel.plain").ledger.delivered == 6000
     assert sim.count("handling") - 6000 <= (TURN_NS / 1e9 / QUICK_S if fault == "crash" else 0)
+
+
+def test_worker_that_is_cut_off_runs_only_the_turns_that_were_requested(sim, in_blocks, monkeypatch):
+    turn_rows = 50
+    monkeypatch.setattr(queue, "TURN_NS", round(turn_rows * QUICK_S * 1e9))
+    monkeypatch.setattr(raw_csv, "MAX_ROWS", 200)
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+    sim.when("handling", lambda name: sim.cut(f"* <-> {name}", 60), nth=4500)
+
+    assert sim.client().run("job", write_stays(sim, 8000), "hotel.plain").ledger.delivered == 8000
+    assert turn_rows < sim.count("handling") - 8000 <= sender.BLOCKS_PER_WORKER * (turn_rows + 1)
 
 
 @pytest.mark.parametrize("fault", ["crash", "drain", "freeze"])
