@@ -80,6 +80,7 @@ class JobTypes:
             dict is also replaced and never changed.
         has_pairs: Whether the results are the pairs of a map-reduce.
         max_raw_payload_bytes: The job's limit on a payload if its source may return `RawRows`, and otherwise 0.
+        is_in_blocks: Whether the job now sends its rows in blocks.
         warnings: The job's warnings about its data.
         frames: The differences from pandas that the source and the sinks have found.
     """
@@ -93,6 +94,7 @@ class JobTypes:
         self.lost: dict[ColumnPath, LostType] = {}
         self.has_pairs = False
         self.max_raw_payload_bytes = 0
+        self.is_in_blocks = False
         self.warnings = DataWarnings()
         self.frames = FrameWarnings()
         self._warned_sinks: set[str] = set()

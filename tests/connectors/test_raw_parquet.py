@@ -10,6 +10,7 @@ import pyarrow.parquet
 import pytest
 
 from palm.connectors.files.formats import raw_parquet
+from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source import file_source
 from palm.connectors.files.storage.locations import Location
@@ -63,7 +64,7 @@ def generate_table(rng):
 def read(path, fields, position=None, *, is_raw, max_rows=math.inf):
     """Return the line, the payload and any reason for failure of each row, and the position after them."""
     types = JobTypes((Stage("hotel", "bill"),), lambda _: FunctionColumns(fields))
-    types.max_raw_payload_bytes = MAX_PAYLOAD_BYTES * is_raw
+    types.max_raw_payload_bytes, types.is_in_blocks = MAX_PAYLOAD_BYTES, is_raw
     location, rows = Location(str(path), {}, is_output=False), []
     with closing(
         file_source.FileSource(location, ReadOptions(), types, lambda: fields, location.list_input())
@@ -99,6 +100,18 @@ def test_raw_rows_equal_single_rows_even_if_the_file_is_written_again(tmp_path_f
     assert first + rest == expected
     if position.get("raw_runs") and any(reason for _, _, reason in expected):
         reach("raw rows and failures")
+
+
+@pytest.mark.parametrize(("width", "is_one_text"), [(2, True), (100, False)])
+def test_wide_rows_are_not_joined_because_their_names_would_be_in_memory_twice(tmp_path, width, is_one_text):
+    columns = {f"a flag with a long name, number {number}": [True] * 10_000 for number in range(width)}
+    pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "in.parquet")
+
+    with (tmp_path / "in.parquet").open("rb") as file:
+        reader = ParquetRows("in.parquet", file, JobTypes(), None)
+        reader.read_lines(1 << 30)  # the first batch is smaller
+        reader.read(reader.unread_rows, 1 << 30)
+        assert bool(reader.read_lines(1 << 30)) == is_one_text
 
 
 def test_change_to_a_raw_row_that_has_been_read_stops_the_job(tmp_path):

@@ -126,6 +126,18 @@ def test_workers_of_another_release_get_single_rows_and_the_job_is_not_marked(si
     assert not in_blocks and stored_source(sim) == source.describe()
 
 
+def test_slow_job_on_a_large_parquet_file_is_not_marked(sim, monkeypatch):
+    shrink_limits(monkeypatch)
+    monkeypatch.setattr(trials, "MAX_ROW_S", 0.0005)
+    table = pyarrow.table({"id": range(300), "guest": ["ann"] * 300, "nights": [2] * 300})
+    pyarrow.parquet.write_table(table, sim.folder / "in.parquet", row_group_size=50)
+    sim.serve(Hotel, name="hotel", service_s=0.005)
+
+    sim.client().run("job", source := Files(sim.folder / "in.parquet"), "hotel.plain")
+
+    assert stored_source(sim) == source.describe()
+
+
 def test_blocks_end_when_the_function_becomes_slow_and_return_when_it_is_quick_again(sim, in_blocks):
     sim.serve(Hotel, name="hotel", service_s=0)
     source = write_stays(sim, 30_000, lambda id: LONGER if 3000 <= id < 4000 else 2)

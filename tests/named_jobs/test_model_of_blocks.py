@@ -213,7 +213,8 @@ def test_tables_of_blocks_equal_single_rows_under_faults():
 
 
 @pytest.mark.reaches("a fault", "raw rows of Parquet")
-def test_raw_rows_of_parquet_equal_single_rows_under_faults():
+def test_raw_rows_of_parquet_equal_single_rows_under_faults(monkeypatch):
     """Few random examples have a large Parquet file, so these seeds are chosen."""
+    monkeypatch.setattr("palm.named_jobs.queues.MAX_BACKLOG", 64)  # so that blocks begin before the file is read
     for seed in 2, 17, 23:
         compare("model", seed, with_faults=True)

@@ -238,6 +238,7 @@ class Dispatcher:
     def _set_mode(self, mode: Mode) -> None:
         if mode != self._mode:
             self._mode = mode
+            self._context.traits.types.is_in_blocks = mode == "blocks"
             self._start_senders()
 
     def _start_senders(self) -> None:

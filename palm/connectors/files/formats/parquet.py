@@ -36,6 +36,8 @@ _MAX_ENCODED_ROWS = 4096
 """The most rows that are converted to JSON at once. Each call of pyarrow costs as much as hundreds of values."""
 _MAX_ENCODED_BYTES = 4 << 20
 """The rows of a larger batch are encoded one by one, so that their JSON is not in memory all at once."""
+_MAX_LINES_BYTES = 2 << 20
+"""The estimated size up to which a batch's JSON is one text. Splitting a text takes twice its memory."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
@@ -216,21 +218,26 @@ class ParquetRows:
     def _record_class(self) -> Callable[..., Any] | None:
         return None if self._columns.has_maps else record_class_for(self._schema.names)
 
-    def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> _Lines | None:
-        """Return the payloads of all rows, or None if they must be encoded one by one."""
-        if (
-            not any(columns.values())
-            or self._record_class is None
-            or batch.get_total_buffer_size() > _MAX_ENCODED_BYTES
-        ):
-            return None
+    @cached_property
+    def _name_chars(self) -> int:
+        """About the length of the keys that each row's JSON repeats. A struct's type has the names of its members."""
+        return sum(len(field.name) + len(str(field.type)) for field in self._schema)
+
+    def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> _Run:
+        """Return the payloads of all rows, or nothing if they must be encoded one by one."""
+        size_bytes = batch.get_total_buffer_size()
+        if not any(columns.values()) or self._record_class is None or size_bytes > _MAX_ENCODED_BYTES:
+            return []
         try:
             for field in batch.schema:
                 if re.search("float|double|extension", str(field.type)):
                     check_finite(columns[field.name], str)
-            return _Lines(len(batch), _encode_lines(map(self._record_class, *columns.values())))
+            records = map(self._record_class, *columns.values())
+            if size_bytes + len(batch) * self._name_chars > _MAX_LINES_BYTES:
+                return list(map(_encode_json, records))
+            return _Lines(len(batch), _encode_lines(records))
         except (*_CONVERSION_ERRORS, AttributeError):
-            return None
+            return []
 
     def _encode_each(self, batch: Any, columns: dict[str, list[Any]]) -> Iterator[bytes | Unreadable]:
         from palm.connectors.files.formats.parquet_cells import exact_rows  # imports pyarrow

@@ -5,6 +5,7 @@ from __future__ import annotations
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.parquet import ParquetRows
 from palm.named_jobs.blocks.raw_rows import NO_LAYOUT, RawRows
+from palm.named_jobs.job_types import JobTypes
 
 MAX_BYTES = 1 << 20
 """The largest JSON of one batch. Wider rows gain little, and the job divides them into chunks of this size."""
@@ -18,9 +19,9 @@ save.
 class RawParquetReader:
     """Reads those batches of an open file whose JSON the function can take as it is."""
 
-    def __init__(self, reader: ParquetRows, max_payload_bytes: int) -> None:
+    def __init__(self, reader: ParquetRows, types: JobTypes) -> None:
         self._reader = reader
-        self._max_bytes = min(MAX_BYTES, max_payload_bytes)
+        self._types = types
 
     @classmethod
     def of(cls, request: OpenRequest, reader: Reader) -> RawParquetReader | None:
@@ -31,7 +32,7 @@ class RawParquetReader:
         has_small_groups = reader.row_count < MIN_GROUP_ROWS * len(reader.row_group_starts())
         if has_small_groups or types.may_misread(reader.types):
             return None
-        return cls(reader, types.max_raw_payload_bytes)
+        return cls(reader, types)
 
     @property
     def unread_lines(self) -> int:
@@ -40,6 +41,8 @@ class RawParquetReader:
 
     def read(self) -> RawRows | None:
         """Return None if the file's reader must read the next rows."""
+        if not self._types.is_in_blocks:  # raw rows would only keep release 0.16.0 from continuing the job
+            return None
         first = self._reader.tell()
-        text = self._reader.read_lines(self._max_bytes)
+        text = self._reader.read_lines(min(MAX_BYTES, self._types.max_raw_payload_bytes))
         return RawRows(NO_LAYOUT, first + 1, self._reader.tell() - first, text) if text else None
