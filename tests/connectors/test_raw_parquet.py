@@ -102,16 +102,19 @@ def test_raw_rows_equal_single_rows_even_if_the_file_is_written_again(tmp_path_f
         reach("raw rows and failures")
 
 
-@pytest.mark.parametrize(("width", "is_one_text"), [(2, True), (100, False)])
-def test_wide_rows_are_not_joined_because_their_names_would_be_in_memory_twice(tmp_path, width, is_one_text):
-    columns = {f"a flag with a long name, number {number}": [True] * 10_000 for number in range(width)}
-    pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "in.parquet")
+FLAGS = {f"a flag with a long name, number {number}": True for number in range(20)}
+
+
+@pytest.mark.parametrize(("row", "is_narrow"), [({"id": 1}, True), (FLAGS, False), ({"flags": [FLAGS]}, False)])
+def test_rows_whose_json_repeats_many_names_are_encoded_in_small_batches(tmp_path, row, is_narrow):
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist([row] * 10_000), tmp_path / "in.parquet")
 
     with (tmp_path / "in.parquet").open("rb") as file:
         reader = ParquetRows("in.parquet", file, JobTypes(), None)
-        reader.read_lines(1 << 30)  # the first batch is smaller
+        reader.read_lines(1 << 30)  # the first batch may be smaller
         reader.read(reader.unread_rows, 1 << 30)
-        assert bool(reader.read_lines(1 << 30)) == is_one_text
+        assert bool(reader.read_lines(1 << 30)) == is_narrow
+        assert reader.unread_rows <= 1024
 
 
 def test_change_to_a_raw_row_that_has_been_read_stops_the_job(tmp_path):

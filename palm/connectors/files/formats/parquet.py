@@ -32,12 +32,12 @@ _MAX_WIDE_BATCH_ROWS = 32_768
 """The same for wide tables, whose chunks may be larger."""
 _MIN_WIDE_COLUMNS = 16
 """This decides where chunks end, so read `chunks.parquet_chunk_bytes` before changing it."""
-_MAX_ENCODED_ROWS = 4096
-"""The most rows that are converted to JSON at once. Each call of pyarrow costs as much as hundreds of values."""
+_NARROW_BATCH_ROWS = 4096
+"""How many narrow rows are converted to JSON at once. Each call of pyarrow costs as much as hundreds of values."""
+_MAX_NARROW_NAME_CHARS = 400
+"""The total length of a narrow row's column names. Its JSON repeats them, which a batch's size does not show."""
 _MAX_ENCODED_BYTES = 4 << 20
 """The rows of a larger batch are encoded one by one, so that their JSON is not in memory all at once."""
-_MAX_LINES_BYTES = 2 << 20
-"""The estimated size up to which a batch's JSON is one text. Splitting a text takes twice its memory."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
@@ -202,7 +202,7 @@ class ParquetRows:
 
     def _encode_rows(self) -> Iterator[_Run]:
         """Yield runs of payloads. An `Unreadable` is a run of its own."""
-        for batch in self._batches(_MAX_ENCODED_ROWS, _BATCH_BYTES):
+        for batch in self._batches(_NARROW_BATCH_ROWS if self._is_narrow else _BATCH_ROWS, _BATCH_BYTES):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)
@@ -219,9 +219,10 @@ class ParquetRows:
         return None if self._columns.has_maps else record_class_for(self._schema.names)
 
     @cached_property
-    def _name_chars(self) -> int:
-        """About the length of the keys that each row's JSON repeats. A struct's type has the names of its members."""
-        return sum(len(field.name) + len(str(field.type)) for field in self._schema)
+    def _is_narrow(self) -> bool:
+        """Whether the JSON of a batch is not much larger than the batch."""
+        is_nested = any(arrow_type.num_fields for arrow_type in self._schema.types)
+        return not is_nested and sum(map(len, self._schema.names)) <= _MAX_NARROW_NAME_CHARS
 
     def _encode_together(self, batch: Any, columns: dict[str, list[Any]]) -> _Run:
         """Return the payloads of all rows, or nothing if they must be encoded one by one."""
@@ -233,7 +234,7 @@ class ParquetRows:
                 if re.search("float|double|extension", str(field.type)):
                     check_finite(columns[field.name], str)
             records = map(self._record_class, *columns.values())
-            if size_bytes + len(batch) * self._name_chars > _MAX_LINES_BYTES:
+            if not self._is_narrow:  # splitting a text takes twice its memory
                 return list(map(_encode_json, records))
             return _Lines(len(batch), _encode_lines(records))
         except (*_CONVERSION_ERRORS, AttributeError):
