@@ -35,7 +35,7 @@ _MIN_WIDE_COLUMNS = 16
 _NARROW_BATCH_ROWS = 4096
 """How many narrow rows are converted to JSON at once. Each call of pyarrow costs as much as hundreds of values."""
 _MAX_NARROW_NAME_CHARS = 400
-"""The total length of a narrow row's column names. Its JSON repeats them, which a batch's size does not show."""
+"""The limit on the total length of a narrow file's column names, which the JSON of each row repeats."""
 _MAX_ENCODED_BYTES = 4 << 20
 """The rows of a larger batch are encoded one by one, so that their JSON is not in memory all at once."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
@@ -53,8 +53,8 @@ _NANOSECOND_TIME = re.compile(rb'("\d\d:\d\d:\d\d)(?:\.000000|(\.\d{6}))\d{3}"')
 """Matches a time of day in JSON. The groups have the text that Python writes for its microseconds."""
 
 _decode_cells = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_encode_json = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
-_encode_lines = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode_lines
+_encoder = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat())
+_encode_json, _encode_lines = _encoder.encode, _encoder.encode_lines
 
 
 class _Lines(NamedTuple):
