@@ -32,6 +32,9 @@ VALUES = {
     timedelta: st.timedeltas(timedelta(days=-300), timedelta(days=300)),
     UUID: st.uuids(),
     list[float]: st.lists(st.floats(allow_nan=False, allow_infinity=False), max_size=3),
+    list[datetime]: st.lists(st.datetimes(timezones=st.sampled_from([None, UTC])), max_size=3),
+    list[UUID]: st.lists(st.uuids(), max_size=3),
+    list[str]: st.lists(st.text(), max_size=3),
 }
 MODELS = {hint: pydantic.create_model("Row", número=(int, ...), value=(hint | None, ...)) for hint in VALUES}
 
