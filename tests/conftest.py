@@ -27,6 +27,7 @@ from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
 from tests.support import few_examples, hypothesis_profiles, rare_states, selections, times, tools
 from tests.support.services import (  # noqa: F401  # fixtures
+    concurrent_writer,
     kafka_servers,
     pgbouncer_url,
     pgpool_url,

@@ -63,6 +63,19 @@ def postgres_url(postgres_server: str) -> str:
 
 
 @pytest.fixture
+def concurrent_writer(postgres_server: str) -> Iterator[None]:
+    """An open transaction in another database. Until it ends, searches read dead index entries too.
+
+    A concurrent test may have one at any time, so a test that counts the rows it reads must use this fixture.
+    """
+    import psycopg
+
+    with psycopg.connect(f"{postgres_server}/postgres") as other:
+        other.execute("SELECT txid_current()")
+        yield
+
+
+@pytest.fixture
 def pgbouncer_url(postgres_url: str) -> Iterator[str]:
     """The URL of the database `postgres_url` behind a PgBouncer in transaction mode."""
     with pgbouncer(postgres_url, "pool_mode = transaction") as url:

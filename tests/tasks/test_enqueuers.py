@@ -229,6 +229,7 @@ def test_steps_are_kept_on_postgresql(postgres_url: str) -> None:
         assert client.tasks() == []
 
 
+@pytest.mark.usefixtures("concurrent_writer")
 def test_adding_a_step_reads_few_rows_with_the_plans_of_a_new_journal(postgres_url: str) -> None:
     request = request_for("orders.charge")._replace(enqueuers=Enqueuers(("order-7",), ("a",), {}))
     with palm.Client(journal=postgres_url) as client:
@@ -242,6 +243,7 @@ def test_adding_a_step_reads_few_rows_with_the_plans_of_a_new_journal(postgres_u
                 assert tx.execute(ROWS_READ)[0][0] - before < 50
 
 
+@pytest.mark.usefixtures("concurrent_writer")
 def test_sweeps_take_kept_steps_in_windows_and_reach_the_tasks_behind_them(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -147,6 +147,7 @@ def test_cost_on_sqlite_does_not_grow_with_the_journal() -> None:
 
 @pytest.mark.parametrize("table", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("analysed", ["never", "while empty", "when full"])
+@pytest.mark.usefixtures("concurrent_writer")
 def test_postgresql_reads_only_the_rows_that_it_lists(table: TaskTable, analysed: str, monkeypatch) -> None:
     def analyse(moment: str) -> None:
         with table.journal.transaction() as tx:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from itertools import pairwise
@@ -99,6 +98,7 @@ def test_every_tenant_has_a_turn_in_each_round(tenants: int, limit: int, options
     assert len({id.partition("/")[0] for id in started()[: 2 * one_round]}) == tenants + 1
 
 
+@pytest.mark.usefixtures("concurrent_writer")
 def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None:
     with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
         client.enqueue_many("mail.other", [b""] * 1_000)
@@ -114,15 +114,7 @@ def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None
             assert tx.execute(ROWS_READ)[0][0] - before < 20
 
 
-@pytest.fixture
-def open_transaction(postgres_server: str) -> Iterator[None]:
-    """A writer in another database, as of a concurrent test. Until it ends, searches read dead index entries too."""
-    with psycopg.connect(f"{postgres_server}/postgres") as other:
-        other.execute("SELECT txid_current()")
-        yield
-
-
-@pytest.mark.usefixtures("open_transaction")
+@pytest.mark.usefixtures("concurrent_writer")
 def test_queueing_snoozed_tasks_reads_few_rows_of_a_backlog(postgres_url: str) -> None:
     with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
         client.enqueue_many("mail.other", [b""] * 2_000)
@@ -203,6 +195,7 @@ def test_invalid_limit_is_refused(steps_sim: Simulation, options: dict, complain
 
 
 @pytest.mark.parametrize("is_analyzed", [False, True])
+@pytest.mark.usefixtures("concurrent_writer")
 def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str, is_analyzed: bool) -> None:
     with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
         client.enqueue("mail.send", key="small", limit=3)
@@ -216,5 +209,5 @@ def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str, is_analy
             [(before,)] = tx.execute(ROWS_READ)
             blocking.advance(tx, [1, 2])
             blocking._follow_up(tx, [1, 2])
-            assert tx.execute(ROWS_READ)[0][0] - before < 200
+            assert tx.execute(ROWS_READ)[0][0] - before < 750  # mostly the dead entries that `settle` has left
         assert sum(not info.is_blocked for info in client.tasks(limit=5_000)) == 4

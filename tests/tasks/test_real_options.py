@@ -117,6 +117,7 @@ def test_role_without_ddl_rights_can_use_every_option(postgres_url: str, tmp_pat
         assert events(tmp_path, "")[::2] == ["start b", "start a", "start join"]
 
 
+@pytest.mark.usefixtures("concurrent_writer")
 def test_storing_results_reads_only_their_own_rows(postgres_url: str) -> None:
     """The table's statistics say that no task is running, as they usually do."""
     claims, lane = Claims("palm", "mail", "dispatcher"), Lane(queue_for("mail.send", 0).key)
@@ -133,6 +134,7 @@ def test_storing_results_reads_only_their_own_rows(postgres_url: str) -> None:
             assert tx.execute(read)[0][0] - before < 10_000 and len(tx.run(claims.held(tx))) == 0
 
 
+@pytest.mark.usefixtures("concurrent_writer")
 def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
     lane = Lane(queue_for("mail.send", 0).key)
     lanes = ReadyLanes(Claims("palm", "mail", "dispatcher"))
