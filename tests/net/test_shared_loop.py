@@ -285,6 +285,18 @@ def test_timer_that_a_borrower_sets_wakes_the_loop() -> None:
         assert threads != [threading.get_ident()]
 
 
+def test_timer_wakes_the_loop_only_if_it_is_due_before_the_loop_would_wake() -> None:
+    with running() as shared:
+        assert is_called(shared, lambda call: shared.submit(lambda: (shared.loop.call_later(2 * LONG_S, id), call())))
+        fired = threading.Event()
+        with BlockingCall(shared):
+            shared.submit(lambda: shared.loop.call_later(3 * LONG_S, id))
+            assert not shared.has_new_work
+            shared.submit(lambda: shared.loop.call_later(0.01, fired.set))
+            assert shared.has_new_work
+        assert fired.wait(LONG_S)
+
+
 def test_timers_run_while_a_caller_waits() -> None:
     with running() as shared, BlockingCall(shared) as turn:
         shared.submit(lambda: None if shared.loop.call_later(0.01, turn.set) else None)
