@@ -7,11 +7,15 @@ from itertools import count
 from random import Random
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from palm.connectors.files.formats.conventions import Conventions
+from palm.connectors.files.formats.csv_screening import has_skipped_line, outline_of
 from palm.connectors.files.formats.interfaces import OpenRequest
 from palm.connectors.files.formats.raw_csv import RawReader
 from palm.connectors.files.formats.readers import open_reader
+from palm.connectors.files.formats.text import BLANK
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.storage.locations import Location
 from palm.core.limits import MAX_PAYLOAD_BYTES
@@ -74,3 +78,16 @@ def test_raw_rows_equal_the_rows_of_the_reader(tmp_path_factory, seed):
         except BadRequest:  # without quoting, the header may not fit its rows
             return
         assert read_all(path, options, fields, is_raw=True) == expected
+
+
+LINES = st.text('ab1T,; "\xa0é', max_size=4)
+
+
+@given(st.lists(LINES, min_size=1, max_size=5), st.sampled_from(",;a1"), LINES)
+def test_outline_hides_no_line_that_is_blank_or_begins_like_the_header(lines, delimiter, header):
+    text = "".join(f"{line}\n" for line in lines)
+    unquoted = [line.replace('"', "") for line in lines]
+    has_blank = any(not line.strip(BLANK + delimiter) for line in unquoted)
+    has_header = bool(header) and any(line.startswith(header.replace('"', "")) for line in unquoted)
+
+    assert has_skipped_line(text, outline_of(text, delimiter)[1], delimiter, header) == (has_blank or has_header)

@@ -330,8 +330,12 @@ def _shapes_of(cells: Sequence[str]) -> set[bytes]:
     """Raises ValueError if a cell has several lines, or nanoseconds."""
     text = "\n".join(cells)
     masked = text.encode().translate(_DIGITS_AS_ZEROS)
-    if masked.count(b"\n") != len(cells) - 1 or "." in text and b".0000000" in masked and NANOSECONDS.search(text):
+    if "." in text and b".0000000" in masked and NANOSECONDS.search(text):
         raise ValueError
-    first = masked[: masked.find(b"\n")]
-    are_alike = masked == (first + b"\n") * (len(cells) - 1) + first
-    return {first} if are_alike else set(masked.split(b"\n"))
+    first = masked.partition(b"\n")[0]
+    if masked == (first + b"\n") * (len(cells) - 1) + first:
+        return {first}
+    shapes = masked.split(b"\n")
+    if len(shapes) != len(cells):
+        raise ValueError
+    return set(shapes)

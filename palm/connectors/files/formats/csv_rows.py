@@ -34,7 +34,8 @@ from palm.connectors.files.formats.csv_dialect import (
 from palm.connectors.files.formats.csv_numbers import PANDAS_NULLS, SAMPLE_ROWS, infer_type
 from palm.connectors.files.formats.csv_screening import (
     MAX_UNPARSED_CHARS,
-    has_record_per_line,
+    has_skipped_line,
+    has_whole_lines,
     may_have_ambiguous_date,
     may_have_ambiguous_number,
     outline_of,
@@ -199,12 +200,11 @@ class CsvRows:
             return ""
         self._settle_quoting(text)
         header = self.delimiter.join(self._header_cells)
-        is_plain = len(text) < MAX_UNPARSED_CHARS and has_record_per_line(
-            text, self.delimiter, header, quoting=bool(self.decisions.quoting)
-        )
-        if is_plain:
+        quoting = bool(self.decisions.quoting)
+        if len(text) < MAX_UNPARSED_CHARS and has_whole_lines(text, self.delimiter, quoting=quoting):
             line_count, outline = outline_of(text, self.delimiter)
-            if not all(self._may_need_survey(form, self._conventions) for form in (outline, text)):
+            may_need_survey = all(self._may_need_survey(form, self._conventions) for form in (outline, text))
+            if not may_need_survey and not has_skipped_line(text, outline, self.delimiter, header):
                 self.text.line_number += line_count
                 return text
         self.text.unread(text)
@@ -258,7 +258,7 @@ class CsvRows:
         with suppress(ValueError):
             if text and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
                 text.encode()  # fails for bytes that could not be decoded
-                cells: list[Any] = self._split_plainly(text, text.count("\n"))
+                cells: list[Any] = self._split_plainly(text)
                 cells = cells or [*zip(*self._split_whole_lines(_lines_of(text)), strict=True)]
                 if cells and self._record_class:
                     columns = self._convert_columns(cells, text, partial(_lines_of, text))
@@ -278,7 +278,7 @@ class CsvRows:
     def _block_of(self, lines: list[str], count: int) -> Block:
         self.unchecked_rows = {}
         line_numbers = self.text.last_line_numbers(len(lines))
-        if columns := self._split_plainly("".join(lines), len(lines)):
+        if columns := self._split_plainly("".join(lines)):
             if payloads := self._convert_plainly(line_numbers, columns, lines):
                 self._find_header(line_numbers, columns)
                 return Block(line_numbers, payloads)
@@ -538,7 +538,7 @@ class CsvRows:
         self._header_cells = header[: len(names)]
         return names
 
-    def _split_plainly(self, text: str, line_count: int) -> list[list[str]]:
+    def _split_plainly(self, text: str) -> list[list[str]]:
         """Return the cells of each column, or nothing unless every line is certainly a row with text, and has quote
         marks only around whole cells. This takes half as long as the `csv` module.
         """
@@ -546,15 +546,20 @@ class CsvRows:
         if not text or not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
             return []
         text = text.replace("\r\n", "\n") if "\r" in text else text
-        pieces = text.split('"')
+        pieces = text.split('"') if '"' in text else [text]  # the search is much faster than the split
         if "\r" in text or len(pieces) % 2 == 0 or len(pieces) > 1 and not self.decisions.quoting:
             return []
+        quoted = pieces[1::2]
+        if "\n" in "".join(quoted):
+            return []
         # Each line ending becomes a cell, and a single quote mark stands for each quoted text.
-        cells = '"'.join(pieces[::2]).replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)
+        unquoted = '"'.join(pieces[::2])
+        separated = unquoted.replace("\n", f"{delimiter}\n{delimiter}")
+        cells, line_count = separated.split(delimiter), (len(separated) - len(unquoted)) // 2
         if cells.pop() or len(cells) != (width + 1) * line_count or cells[width :: width + 1] != ["\n"] * line_count:
             return []
         columns = [cells[index :: width + 1] for index in range(width)]
-        if quoted := pieces[1::2]:
+        if quoted:
             always = [
                 index for index, column in enumerate(columns) if column[0] == '"' and column.count('"') == line_count
             ]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from string import ascii_letters
+from typing import Callable
 
 from palm.connectors.files.formats.text import BLANK
 
@@ -20,24 +21,15 @@ _YEAR_LAST_SHAPE = re.compile(rb"-(?<=0-) ?00?- ?0000")
 _LATE_UNIX_TIME = re.compile(r"(?<!\d)(?:19|[2-9]\d)\d{8}(?!\d)")
 
 
-def has_record_per_line(text: str, delimiter: str, header: str, *, quoting: bool) -> bool:
-    """Whether the text is valid Unicode, and has no line that is skipped or that continues another."""
+def has_whole_lines(text: str, delimiter: str, *, quoting: bool) -> bool:
+    """Whether the text is valid Unicode, and has no line that continues another."""
     if not text.endswith("\n") or "\ufeff" in text or "\r" in text and text.count("\r") != text.count("\r\n"):
         return False
     try:
         text.encode()
     except UnicodeEncodeError:
         return False
-    separator, lines = re.escape(delimiter), "\n" + text
-    if '"' in text:
-        pieces = lines.split('"')
-        if quoting and not _are_quoted_within_lines(pieces, separator):
-            return False
-        lines = "".join(pieces)
-    skipped = rf"[{BLANK}{separator}]*?\n"
-    if header:
-        skipped += "|" + re.escape(header.replace('"', ""))
-    return re.search(rf"\n(?:{skipped})", lines) is None
+    return not quoting or '"' not in text or _are_quoted_within_lines(f"\n{text}".split('"'), re.escape(delimiter))
 
 
 def _are_quoted_within_lines(pieces: list[str], separator: str) -> bool:
@@ -50,11 +42,30 @@ def _are_quoted_within_lines(pieces: list[str], separator: str) -> bool:
 def outline_of(text: str, delimiter: str) -> tuple[int, str]:
     """Return the number of lines, and the different forms that they have without letters and with 9 for each digit.
 
-    The checks below are true of these forms if the text has an ambiguous cell, and most files have only a few forms.
+    The checks below are true of these forms if they are true of the text, and most files have only a few forms.
     """
+    *lines, _ = _form_of(text, delimiter).split(b"\n")
+    return len(lines), b"\n".join([b"", *set(lines), b""]).decode()
+
+
+def _form_of(text: str, delimiter: str) -> bytes:
     letters = ascii_letters.replace(delimiter, "").replace("T", "")  # without its T, a timestamp has a day of 4 digits
-    lines = text.encode().translate(_DIGITS_AS_NINES, letters.encode()).split(b"\n")
-    return len(lines) - 1, b"\n".join([b"", *set(lines), b""]).decode()
+    return text.encode(errors="surrogatepass").translate(_DIGITS_AS_NINES, letters.encode())
+
+
+def has_skipped_line(text: str, outline: str, delimiter: str, header: str) -> bool:
+    """Whether a line is blank, or begins like the header."""
+
+    def is_found_in(lines: str, spell: Callable[[str], str]) -> bool:
+        skipped = rf"[{BLANK}{re.escape(spell(delimiter))}]*?\n"
+        if header:
+            skipped += "|" + re.escape(spell(header).replace('"', ""))
+        return re.search(rf"\n(?:{skipped})", lines.replace('"', "")) is not None
+
+    def as_outlined(part: str) -> str:
+        return _form_of(part, delimiter).decode(errors="surrogatepass")
+
+    return is_found_in(outline, as_outlined) and is_found_in(f"\n{text}", str)
 
 
 def may_have_ambiguous_number(text: str, delimiter: str) -> bool:
