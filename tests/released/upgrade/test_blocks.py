@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import sqlite3
 from contextlib import closing
@@ -50,6 +51,18 @@ class Job:
         lines = [line for file in (self._folder / "out").glob("*.jsonl") for line in file.read_text().splitlines()]
         assert sorted(json.loads(line)["id"] for line in lines) == [id for id in range(ROWS) if id != REFUSED]
 
+    def on_dashboard(self, age):
+        """Return the job as a gateway's dashboard gets it."""
+        options = "--port", "0", "--journal", f"sqlite:///{self._folder}/journal.db"
+        gateway = self._deployment.start("gateway", *options, script=self._servers[age])
+        ready = gateway.wait_for("serves at", within_s=WAIT_S)
+        address = ready.partition("serves at http://")[2].split()[0].rstrip("/")
+        with closing(http.client.HTTPConnection(address, timeout=WAIT_S)) as connection:
+            connection.request("GET", "/events")
+            line = next(line for line in connection.getresponse() if b'"named_jobs"' in line)
+        [job] = json.loads(line.removeprefix(b"data:"))["named_jobs"]
+        return job
+
     def is_marked(self):
         with closing(sqlite3.connect(self._folder / "journal.db")) as journal:
             [(source,)] = journal.execute("SELECT source FROM palm_jobs")
@@ -73,6 +86,8 @@ def test_previous_release_refuses_a_job_with_blocks_and_shows_no_wrong_rows(job)
 
     shown = [line for line in job.do("old", "outcomes")[1].splitlines() if line.startswith("row ")]
     assert shown == job.do("new", "outcomes")[1].splitlines()[: len(shown)]
+    listed = job.on_dashboard("old")
+    assert [listed[key] for key in ("state", "sent", "delivered", "failed")] == ["finished", ROWS, ROWS - 1, 1]
     assert job.do("old", "retry")[0] and not job.do("old", "run")[0]
     job.finish("new")
 
