@@ -170,6 +170,8 @@ class OutboxWriter:
         """Write to files without dividing the blocks into messages. Returns False if the sink needs those."""
         if not isinstance(self._sink, FileConnector) or self._sink._palm_needs_ids or self._is_repeating:
             return False
+        # Blocks take turns. In the order of their inputs, ids and times stay sorted, which makes files smaller.
+        messages = sorted(messages, key=lambda message: message.sequence or 0)
         if self._flat_blocks and self._write_flat_blocks(self._sink, id, messages, form):
             return True
         payloads = load_payloads(self._journal, self._job.id, messages)

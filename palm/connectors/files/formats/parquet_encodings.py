@@ -61,14 +61,8 @@ def _may_repeat(values: Any) -> bool:
     if (types.is_integer(values.type) or types.is_timestamp(values.type)) and len(values) > 1:
         # The first few values settle most columns.
         may_be_ids = values.null_count == 0 and _is_ascending(values[:_FEW_VALUES])
-        return not (may_be_ids and _is_ascending(_with_sorted_chunks(values)))
+        return not (may_be_ids and _is_ascending(values))
     return True
-
-
-def _with_sorted_chunks(values: Any) -> Any:
-    """Order the chunks by their first value, because the blocks of a job end in any order."""
-    chunks = sorted(filter(len, values.chunks), key=lambda chunk: chunk[:1].cast("int64", safe=False)[0].as_py())
-    return pyarrow.chunked_array(chunks, values.type)
 
 
 def _is_ascending(values: Any) -> bool:
