@@ -42,7 +42,7 @@ _SCALARS = {
     "datetime.datetime": _Scalar("({0}.tzinfo is None or has_plain_offset({0}))"),
     "datetime.time": _Scalar("{0}.tzinfo is None"),
     "datetime.timedelta": _Scalar("-365 < {0}.days < 365"),  # pydantic writes a longer one in years
-    "decimal.Decimal": _Scalar("{0}.is_finite()", "3 * {0}.__sizeof__() < {max_chars}"),  # under 3 digits in a byte
+    "decimal.Decimal": _Scalar("{0}.is_finite()", "{0}.__sizeof__() < {max_chars} // 3"),  # under 3 digits a byte
     "uuid.UUID": _Scalar(),
 }
 """The classes are named, because this layer may not import modules that read the clock."""

@@ -7,6 +7,7 @@ import dataclasses
 import gc
 import json
 import re
+import statistics
 import time
 import weakref
 from collections import Counter
@@ -17,11 +18,12 @@ import pytest
 
 from palm import Files, Table
 from palm.connectors.files.formats import raw_csv
-from palm.direct.worker.blocks import answers, calls, queue
+from palm.direct.worker.blocks import answers, queue
 from palm.direct.worker.blocks.job import TURN_NS, BlockJob
 from palm.errors import DeadLettered
 from palm.named_jobs import outbox
 from palm.named_jobs.blocks import dispatcher, sender, trials
+from palm.named_jobs.blocks.raw_rows import RawRows
 from palm.runtime.client.observer import observe
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
@@ -52,6 +54,13 @@ def in_blocks(monkeypatch):
     monkeypatch.setattr(dispatcher.Dispatcher, "on_answer", observed)
     monkeypatch.setattr(dispatcher, "HELD_BACK_AFTER_ROWS", 256)
     return sequences
+
+
+@pytest.fixture
+def in_pieces(monkeypatch):
+    """Let a small file have several blocks of raw rows, which the workers of a flat function parse in pieces."""
+    monkeypatch.setattr(raw_csv, "MAX_ROWS", 500)
+    monkeypatch.setattr("palm.direct.worker.blocks.rows.PIECE_ROWS", 100)
 
 
 def write_stays(sim, count=ROWS, nights=lambda id: 2, name="in.csv", **options):
@@ -195,6 +204,55 @@ def test_other_rows_end_while_one_is_stuck(sim, in_blocks, function):
     assert running.result().ledger.delivered == sim.count("handling") == ROWS
 
 
+@pytest.mark.parametrize("delayed", [2, 3, 12])
+@pytest.mark.parametrize("function", ["record", "retried"])
+@pytest.mark.usefixtures("in_pieces")
+def test_each_row_runs_once_if_its_request_is_overdue_during_parsing(sim, in_blocks, monkeypatch, function, delayed):
+    pieces, parse = [], queue.BlockRows
+
+    def parse_slowly(piece):
+        if isinstance(piece.content.rows, RawRows):
+            pieces.append(piece)
+            time.sleep(len(pieces) == delayed)
+        return parse(piece)
+
+    monkeypatch.setattr(queue, "BlockRows", parse_slowly)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    run = sim.client().run("job", write_stays(sim, 9000), f"hotel.{function}")
+
+    assert run.ledger.delivered == sim.count("handling") == 9000
+    assert pieces[0].first in in_blocks and pieces[delayed - 1].first not in in_blocks
+
+
+@pytest.mark.usefixtures("in_pieces")
+def test_turn_continues_across_pieces_and_has_one_block_of_results(sim, in_blocks, monkeypatch):
+    counts, on_answer = [], dispatcher.Dispatcher.on_answer
+
+    def observed(self, answer):
+        counts.append([results.count for results in answer.results])
+        on_answer(self, answer)
+
+    monkeypatch.setattr(dispatcher.Dispatcher, "on_answer", observed)
+    monkeypatch.setattr(raw_csv, "MAX_ROWS", 2000)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    sim.client().run("job", write_stays(sim, 16_000), "hotel.record")
+
+    assert set(map(len, counts)) == {1} and statistics.median(chain(*counts)) > 0.9 * TURN_NS / 1e9 / QUICK_S
+
+
+def test_parquet_file_has_the_results_of_blocks_in_order_and_no_dictionary_of_ids(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+
+    sim.client().run("job", write_stays(sim, 12_000), "hotel.record", into=Files(sim.folder / "out/{id}.parquet"))
+
+    file = max(map(pyarrow.parquet.ParquetFile, (sim.folder / "out").iterdir()), key=lambda one: one.metadata.num_rows)
+    ids = file.read()["id"].to_pylist()
+    assert in_blocks != sorted(in_blocks) and ids == sorted(ids)
+    assert not file.metadata.row_group(0).column(0).has_dictionary_page
+
+
 def test_row_that_waits_for_a_retry_runs_as_often_as_a_single_row(sim, in_blocks):
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     source = write_stays(sim, nights=lambda id: {2000: FLAKY, 2500: RAISES}.get(id, 2))
@@ -207,14 +265,15 @@ def test_row_that_waits_for_a_retry_runs_as_often_as_a_single_row(sim, in_blocks
 
 
 @pytest.mark.parametrize("function", ["record", "untyped", "retried", "coroutine"])
+@pytest.mark.usefixtures("in_pieces")
 def test_finished_blocks_are_freed_without_the_garbage_collector(sim, in_blocks, monkeypatch, function):
-    blocks, create = [], calls.BlockCalls.__init__
+    blocks, parse = [], queue.BlockRows
 
-    def observed(self, worker, job, header, rows, on_finished):
-        blocks.append(weakref.ref(rows))
-        create(self, worker, job, header, rows, on_finished)
+    def observed(piece):
+        blocks.append(weakref.ref(rows := parse(piece)))
+        return rows
 
-    monkeypatch.setattr(calls.BlockCalls, "__init__", observed)
+    monkeypatch.setattr(queue, "BlockRows", observed)
     monkeypatch.setattr(raw_csv, "MAX_CHARS", 8000)
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     gc.disable()
@@ -227,6 +286,7 @@ def test_finished_blocks_are_freed_without_the_garbage_collector(sim, in_blocks,
     assert kept <= 4 < len(blocks) - 2  # threads keep the context of their last call
 
 
+@pytest.mark.usefixtures("in_pieces")
 def test_poison_row_is_isolated(sim, in_blocks):
     sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
     supervise(sim, "hotel", 2)
@@ -240,6 +300,7 @@ def test_poison_row_is_isolated(sim, in_blocks):
 
 
 @pytest.mark.parametrize("fault", ["crash", "drain"])
+@pytest.mark.usefixtures("in_pieces")
 def test_crash_repeats_at_most_one_answer_and_a_drain_nothing(sim, in_blocks, fault):
     sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
     sim.when("handling", getattr(sim, fault), nth=4500)
@@ -307,6 +368,7 @@ def test_text_from_a_worker_with_a_new_return_hint_is_not_stored_as_a_number(sim
     assert set(pyarrow.parquet.read_table(sim.folder / "out")["nights"].to_pylist()) == {2, None}
 
 
+@pytest.mark.usefixtures("in_pieces")
 def test_call_waits_for_at_most_one_answer(sim, in_blocks):
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     caller = sim.client()
@@ -325,6 +387,7 @@ def test_call_waits_for_at_most_one_answer(sim, in_blocks):
 
 
 @pytest.mark.parametrize("function", ["record", "untyped"])
+@pytest.mark.usefixtures("in_pieces")
 def test_monitoring_counts_rows(sim, in_blocks, function):
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     source = write_stays(sim, nights=lambda id: RAISES if id == 2500 else 2)

@@ -42,6 +42,7 @@ def shrink_limits(patch):
     patch.setattr("palm.connectors.files.source.file_source.SAMPLE_RECORDS", 8)
     patch.setattr("palm.named_jobs.commit.CHUNK_MESSAGES", 64)
     patch.setattr("palm.direct.worker.blocks.calls.PORTION_ROWS", 16)
+    patch.setattr("palm.direct.worker.blocks.rows.PIECE_ROWS", 12)
     patch.setattr(raw_csv, "MAX_ROWS", 40)
     patch.setattr(raw_parquet, "MIN_GROUP_ROWS", 20)
     patch.setattr(trials, "SAMPLE_ROWS", 8)

@@ -15,7 +15,7 @@ from palm.core.event import Finished
 from palm.core.message import Failure, Header, Retry
 from palm.direct.worker.blocks.answers import EndedRows
 from palm.direct.worker.blocks.job import BlockJob
-from palm.direct.worker.blocks.rows import BlockRows
+from palm.direct.worker.blocks.rows import BlockRows, Piece
 from palm.direct.worker.bypass import BypassInvocation, count_rows
 from palm.direct.worker.calls import count_finished
 from palm.direct.worker.outcomes import SUCCESS_CLASSES, classes_of, outcome_of_call, outcome_of_event
@@ -29,7 +29,7 @@ PORTION_ROWS = 512
 
 @dataclass(slots=True)
 class _Loop:
-    """A flat function's way through the rest of a block. It adds to `outcomes` and `cells` on the functions' thread."""
+    """A flat function's way through the rest of a piece. It adds to `outcomes` and `cells` on the functions' thread."""
 
     start: int
     invoke: Invoke
@@ -38,6 +38,7 @@ class _Loop:
     cells: list[Any] = field(default_factory=list)
     taken_outcomes: int = 0
     taken_cells: int = 0
+    uncounted_ns: int = 0
     is_running: bool = False
 
 
@@ -54,7 +55,8 @@ class _Status:
 
 
 class BlockCalls:
-    """The progress of one block. `on_finished` is called whenever the scheduler has finished some of its rows.
+    """The progress of one block, which has the parsed `rows` and then the `unparsed` ones. `on_finished` is called
+    whenever the scheduler has finished some rows.
 
     Attributes:
         ended: The outcomes that the client has yet to get, apart from those that `collect` would add.
@@ -63,7 +65,13 @@ class BlockCalls:
     """
 
     def __init__(
-        self, worker: Worker, job: BlockJob, header: Header, rows: BlockRows, on_finished: Callable[[], None]
+        self,
+        worker: Worker,
+        job: BlockJob,
+        header: Header,
+        rows: BlockRows,
+        unparsed: Sequence[Piece],
+        on_finished: Callable[[], None],
     ) -> None:
         self.ended: deque[EndedRows] = deque()
         self.returned: list[int] = []
@@ -73,6 +81,8 @@ class BlockCalls:
         self._job = job
         self._header = header
         self._rows = rows
+        """The current piece, to which all indexes refer."""
+        self._unparsed = deque(unparsed)
         self._notify = on_finished
         self._next = 0
         """The index of the first row that has neither been collected from the loop, nor gone to the scheduler."""
@@ -86,7 +96,21 @@ class BlockCalls:
 
     @property
     def has_unstarted(self) -> bool:
+        return self.has_parsed_rows or bool(self._unparsed)
+
+    @property
+    def has_parsed_rows(self) -> bool:
+        """Whether the current piece has rows that have not started."""
         return self._next + self._uncollected < self._stop
+
+    @property
+    def next_piece(self) -> Piece:
+        return self._unparsed[0]
+
+    def begin_piece(self, rows: BlockRows) -> None:
+        """Continue with the rows of `next_piece`. The loop's outcomes must have been collected."""
+        self._unparsed.popleft()
+        self._rows, self._loop, self._next, self._stop = rows, None, 0, len(rows)
 
     @property
     def has_news(self) -> bool:
@@ -104,9 +128,9 @@ class BlockCalls:
     def _uncollected(self) -> int:
         return 0 if self._loop is None else len(self._loop.outcomes) - self._loop.taken_outcomes
 
-    def collect(self, took_ns: int = 0) -> int:
-        """Add the latest outcomes to `ended`, and return their number. The loop has spent `took_ns` on its own."""
-        count = self._collect_from_loop(self._loop, took_ns) if self._loop else 0
+    def collect(self) -> int:
+        """Add the latest outcomes to `ended`, and return their number."""
+        count = self._collect_from_loop(self._loop) if self._loop else 0
         if self._finished:
             sequences = sorted(self._finished)
             self._add_ended(sequences, list(map(self._finished.__getitem__, sequences)), [])
@@ -121,6 +145,8 @@ class BlockCalls:
         stop = min(self._stop, self._next + self._uncollected + self._is_in_slice)
         self.returned += self._rows.sequences[stop : self._stop]
         self._stop = stop
+        while self._unparsed:
+            self.returned += self._unparsed.popleft().sequences
         while self._portions:  # the last first, or its rows would take the freed slots
             self._instance.scheduler.withdraw(Withdraw(self._portions.pop()))
 
@@ -135,6 +161,10 @@ class BlockCalls:
 
     def _add_ended(self, sequences: Sequence[int], outcomes: list[Any], cells: list[Any]) -> None:
         payloads = self._rows.payloads_of(sequences) if self._job.encoder.keeps_digits else []
+        if self.ended and _are_adjacent(self.ended[-1].sequences, sequences):  # each would cost a `ResultBlock`
+            last = self.ended.pop()
+            sequences, payloads = range(last.sequences[0], sequences[-1] + 1), [*last.payloads, *payloads]
+            outcomes, cells = last.outcomes + outcomes, last.cells + cells
         self.ended.append(EndedRows(sequences, payloads, outcomes, cells))
 
     # -- the loop of a flat function ----------------------------------------------------------------------------------
@@ -163,7 +193,9 @@ class BlockCalls:
         def end(began: list[int]) -> None:
             loop.is_running = False
             stats.in_flight -= 1
-            on_end(instance.host.now() - began[0])
+            took_ns = instance.host.now() - began[0]
+            loop.uncounted_ns += took_ns
+            on_end(took_ns)
 
         instance.invoker.executor.execute(job.function, partial(self._run_slice, loop), [duration_ns], end)
 
@@ -178,7 +210,7 @@ class BlockCalls:
         loop.run_slice(loop.outcomes)
         return began
 
-    def _collect_from_loop(self, loop: _Loop, took_ns: int) -> int:
+    def _collect_from_loop(self, loop: _Loop) -> int:
         outcomes = loop.outcomes[loop.taken_outcomes :]
         if not outcomes:
             return 0
@@ -196,7 +228,8 @@ class BlockCalls:
             outcomes = list(map(outcome_of_call, outcomes))
             ended -= outcomes.count(None)
         if ended:
-            count_rows(self._instance, self._job.function, ended, failures, took_ns)
+            count_rows(self._instance, self._job.function, ended, failures, loop.uncounted_ns)
+        loop.uncounted_ns = 0
         self._instance.note_split_progress(self._job.function)
         self._add_ended(self._rows.sequences[indexes.start : indexes.stop], outcomes, cells)
         return len(outcomes)
@@ -248,3 +281,7 @@ class BlockCalls:
     def _forget_if_idle(self) -> None:
         if self._status.is_closed and not self.scheduled:
             self._instance.scheduler.local_jobs.pop(self._header.job, None)
+
+
+def _are_adjacent(earlier: Sequence[int], later: Sequence[int]) -> bool:
+    return isinstance(earlier, range) and isinstance(later, range) and earlier.stop == later.start

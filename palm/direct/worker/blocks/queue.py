@@ -1,8 +1,8 @@
 """Keeps the blocks of ordinary jobs in a server's process, and lets them take turns.
 
-Each request gives its block one *turn*: the block is parsed if it is new, its next rows run for `TURN_NS`, and their
-outcomes are the answer. No row starts without a request, which bounds the calls that a crash repeats. One block has
-its turn at a time, so another message waits for at most one.
+Each request gives its block one *turn*: its next rows are parsed and run for `TURN_NS`, and their outcomes are the
+answer. No row starts without a request, which bounds the calls that a crash repeats. One block has its turn at a time,
+so another message waits for at most one.
 
 Everything here runs on the event loop, except for the work that it gives to the executor.
 """
@@ -10,7 +10,7 @@ Everything here runs on the event loop, except for the work that it gives to the
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Callable
 
@@ -20,7 +20,7 @@ from palm.core.message import Header, JobId, Status
 from palm.core.text.names import SHIPPED
 from palm.direct.worker.blocks.calls import PORTION_ROWS, BlockCalls
 from palm.direct.worker.blocks.job import TURN_NS, BlockJob, can_run_blocks
-from palm.direct.worker.blocks.rows import BlockRows
+from palm.direct.worker.blocks.rows import BlockRows, Piece
 from palm.direct.worker.row_messages import local_header
 from palm.direct.worker.worker import REMEMBERED_RUNS, Worker
 from palm.errors import format_exception_line
@@ -136,6 +136,15 @@ class BlockQueue:
             self._has_turn.begin_turn()
 
 
+@dataclass(slots=True)
+class _Turn:
+    """A turn in the loop of a flat function, with the rows that have been collected, and the time of all its calls."""
+
+    ends_at: int
+    rows: int = 0
+    took_ns: int = 0
+
+
 class _Block:
     """One block, from its first request to its last answer.
 
@@ -153,7 +162,7 @@ class _Block:
         self._content = content
         self._job: BlockJob
         self._calls: BlockCalls | None = None
-        """None until the block has been parsed."""
+        """None until the first piece has been parsed."""
         self._unreadable: dict[int, str] = {}
         self._timer: Timer | None = None
         self._last_portion_timer: Timer | None = None
@@ -194,49 +203,74 @@ class _Block:
             self._execute(self._parse, self._on_parsed)
         elif not calls.has_unstarted:  # no row is readable
             self._answer()
+        elif not calls.has_parsed_rows:
+            self._parse_next_piece(calls, self.begin_turn)
         elif calls.can_loop:
-            self._run_slice(calls, self._host.now() + TURN_NS)
+            self._run_slice(calls, _Turn(self._host.now() + TURN_NS))
         else:
             stats = self._instance.invoker.stats_of[self._job.function]
             self._stats_before = stats.count, stats.run_time_ns
             self._set_timer(TURN_NS, self._end_scheduled_turn)
             self._feed_scheduler(calls)
 
-    def _parse(self) -> tuple[BlockJob, BlockRows]:
-        job, first = self._key
-        return self._queue.job_for(job, self._content), BlockRows(first, self._content)
+    def _parse(self) -> tuple[BlockJob, BlockRows, list[Piece]]:
+        id, first = self._key
+        job, whole = self._queue.job_for(id, self._content), Piece(first, self._content)
+        piece, *others = whole.divide() if job.loop else [whole]
+        return job, BlockRows(piece), others
 
-    def _on_parsed(self, parsed: tuple[BlockJob, BlockRows]) -> None:
-        self._job, rows = parsed
+    def _on_parsed(self, parsed: tuple[BlockJob, BlockRows, list[Piece]]) -> None:
+        self._job, rows, unparsed = parsed
         self._unreadable = rows.unreadable
-        self._calls = BlockCalls(self._queue.worker, self._job, self._header, rows, self._on_finished)
+        self._calls = BlockCalls(self._queue.worker, self._job, self._header, rows, unparsed, self._on_finished)
         self.begin_turn()
 
-    def _run_slice(self, calls: BlockCalls, turn_ends_at: int, earlier_ns: int = 0) -> None:
-        duration_ns = turn_ends_at - self._host.now()
+    def _parse_next_piece(self, calls: BlockCalls, then: Callable[[], None]) -> None:
+        def on_parsed(rows: BlockRows) -> None:
+            self._unreadable |= rows.unreadable
+            calls.begin_piece(rows)
+            then()
+
+        self._execute(partial(BlockRows, calls.next_piece), on_parsed)
+
+    def _continue_turn(self, calls: BlockCalls, turn: _Turn) -> None:
+        left_ns = turn.ends_at - self._host.now()
+        if left_ns > 0 and calls.has_parsed_rows and calls.can_loop:
+            self._run_slice(calls, turn)
+            return
+        turn.rows += calls.collect()
+        if left_ns > 0 and calls.has_unstarted and not calls.has_parsed_rows:
+            self._parse_next_piece(calls, partial(self._resume_turn, calls, turn, left_ns))
+        else:
+            self._answer(self._job.judge_turn(turn.rows, turn.took_ns))
+
+    def _resume_turn(self, calls: BlockCalls, turn: _Turn, left_ns: int) -> None:
+        turn.ends_at = self._host.now() + left_ns  # parsing is not part of a turn
+        self._continue_turn(calls, turn)
+
+    def _run_slice(self, calls: BlockCalls, turn: _Turn) -> None:
+        duration_ns = turn.ends_at - self._host.now()
         if self._instance.scheduler.is_main_thread_contended():
             duration_ns = min(duration_ns, CONTENDED_SLICE_NS)
         request = self.message
 
         def on_end(slice_ns: int) -> None:
             self._is_executing = False
-            took_ns = earlier_ns + slice_ns
+            turn.took_ns += slice_ns
             if request is not self.message:  # it has been answered without the last row, or cancelled
-                calls.collect(took_ns)
+                calls.collect()
                 calls.return_unstarted()
                 self._end_turn()
                 self._on_finished()
-            elif self._host.now() < turn_ends_at and calls.has_unstarted:
-                self._run_slice(calls, turn_ends_at, took_ns)
             else:
-                self._answer(self._job.judge_turn(calls.collect(took_ns), took_ns))
+                self._continue_turn(calls, turn)
 
         self._is_executing = True
         self._instance.note_split_progress(self._job.function)
         calls.run_slice(duration_ns, partial(self._queue.after_execution, on_end))
 
     def _feed_scheduler(self, calls: BlockCalls) -> None:
-        if calls.has_unstarted and calls.scheduled < PORTION_ROWS // 2:
+        if calls.has_parsed_rows and calls.scheduled < PORTION_ROWS // 2:
             calls.submit_portion()
             if not calls.has_unstarted:  # no later turn would notice that these rows are slow
                 self._last_portion_timer = self._host.call_at(self._host.now() + OVERDUE_NS, calls.return_unstarted)
@@ -256,7 +290,7 @@ class _Block:
             return
         if self._stats_before is not None:
             self._feed_scheduler(calls)
-        elif calls.ended or not (calls.has_unstarted or calls.is_running):
+        elif calls.ended and not self._is_executing or not (calls.has_unstarted or calls.is_running):
             self._answer()
         elif calls.has_news and self._timer is None:
             self._set_timer(TURN_NS, self._answer)
@@ -311,6 +345,7 @@ class _Block:
 
     def _execute(self, work: Callable[[], Any], on_end: Callable[[Any], None]) -> None:
         """Run `work` on the functions' thread. If it raises, the rest of the block goes row by row."""
+        request = self.message
 
         def run(_: None) -> Any:
             try:
@@ -320,7 +355,7 @@ class _Block:
 
         def end(values: list[Any]) -> None:
             self._is_executing = False
-            if self.message is None:
+            if request is not self.message:  # it has been answered without these rows, or cancelled
                 self._end_turn()
             elif isinstance(error := values[0], Exception):
                 self._return_after(error)
