@@ -41,7 +41,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from contextvars import copy_context
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from math import inf
 from types import GeneratorType
 from typing import Any, Callable, Generator, Iterator, Protocol, Sequence
@@ -127,7 +127,8 @@ def generated(invocation, index, value):
         record = state = None
         {release}
         return (), result_outcome(invocation, index, results)
-    return cells, flat_outcome(len(cells) // width)
+    count = len(cells) // width
+    return cells, flat_outcomes[count] if count < 64 else FLAT * count
 """
 """The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
 
@@ -249,7 +250,7 @@ class FlatLoop:
             "encode": self._encode,
             "encode_rest": partial(_encode_rest, flat, self._encode),
             "field_names": list(flat.result_fields),
-            "flat_outcome": _flat_outcome,
+            "flat_outcomes": _FLAT_OUTCOMES,
             "inf": inf,
             "is_cancelled": self._limit.is_cancelled,
             "limit": self._limit,
@@ -269,8 +270,8 @@ def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[b
     return encode_rows(list(fields), with_model_spelling(model, cells))
 
 
-_flat_outcome = lru_cache(maxsize=64)(FLAT.__mul__)
-"""Returns the outcome of a row with a given number of flat results. New tuples would trigger collections."""
+_FLAT_OUTCOMES = [FLAT * count for count in range(64)]
+"""The outcome of a row by its number of flat results. New tuples would trigger collections."""
 
 
 def _encode_rest(
