@@ -119,13 +119,13 @@ class FlatFunction:
         `record` to its result.
         """
         if not self._is_rpc:
-            return "\n".join(["row = new(Payload)", self._assignments(cells), _call("method", self.method, "row")])
+            return "\n".join(["row = new(Payload)", self._assignments(cells), "record = context.run(method, row)"])
         parameters = lazy_signature(self._rpc_method).parameters.values()
         positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
         arguments = cells  # which is faster than names
         if positional != list(self.payload_fields):
             arguments = [f"{name}={cell}" for name, cell in zip(self.payload_fields, cells, strict=True)]
-        return _call("rpc_method", self._rpc_method, ", ".join(arguments))
+        return f"record = context.run(rpc_method, {', '.join(arguments)})"
 
     def scope(self) -> dict[str, Any]:
         scope: dict[str, Any] = {"method": self.method, "rpc_method": self._rpc_method}
@@ -213,13 +213,6 @@ def _record_fields(hint: Any) -> Fields:
     if hint.__new__ is not object.__new__:  # it has a base class such as `dict`
         return {}
     return dataclass_fields(hint)
-
-
-def _call(name: str, method: Function, arguments: str) -> str:
-    """Return the statement that calls the method, which has this name in `scope`."""
-    if inspect.isgeneratorfunction(method):  # none of its code runs yet, so it needs no context
-        return f"record = {name}({arguments})"
-    return f"record = context.run({name}, {arguments})"
 
 
 def _is_decorated(method: Function) -> bool:
