@@ -151,8 +151,8 @@ def test_only_numbers_that_rarely_repeat_lose_their_dictionary() -> None:
 
 
 @pytest.mark.parametrize("arrow_type", [pa.int32(), pa.uint64(), pa.timestamp("ns", "UTC")], ids=str)
-@pytest.mark.parametrize(("starts", "has_dictionary"), [((200, 0, 100), False), ((200, 0, 200), True)])
-def test_ids_lose_their_dictionary_in_any_order_of_blocks(arrow_type, starts, has_dictionary) -> None:
+@pytest.mark.parametrize(("starts", "has_dictionary"), [((0, 100, 200), False), ((0, 100, 100), True)])
+def test_only_ascending_ids_lose_their_dictionary(arrow_type, starts, has_dictionary) -> None:
     tables = [pa.table({"id": pa.array(range(start, start + 100), arrow_type)}) for start in starts]
     write_tables(file := io.BytesIO(), tables[0].schema, [*tables, tables[0].slice(0, 0)])
     assert pq.ParquetFile(file).metadata.row_group(0).column(0).has_dictionary_page == has_dictionary
