@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from typing import Any
 
 import pydantic
+import wrapt
 
 import palm
 
@@ -59,6 +61,17 @@ class BillModel(pydantic.BaseModel):
     origin: str
 
 
+GUEST = ContextVar("guest", default="")
+
+
+@wrapt.decorator
+def with_guest(wrapped, instance, args, kwargs):
+    """Runs before the generator exists, although `inspect` takes the method for a generator function."""
+    if args[0].nights == 0:
+        GUEST.set(args[0].guest)
+    return wrapped(*args, **kwargs)
+
+
 class Hotel(palm.RegisteredServer):
     def record(self, stay: Stay) -> Bill | None:
         return self._bill(stay)
@@ -92,6 +105,15 @@ class Hotel(palm.RegisteredServer):
     @palm.function(retries=2, backoff=0.05)
     def retried(self, stay: Stay) -> Bill | None:
         return self._bill(stay)
+
+    @palm.function(retries=2, backoff=0.001)
+    def retried_untyped(self, stay: PlainStay) -> dict[str, Any]:
+        self._misbehave(stay.nights)
+        return {"id": stay.id, "origin": self._origin()}
+
+    @with_guest
+    def decorated(self, stay: Stay) -> Iterator[PlainStay]:
+        yield PlainStay(stay.id, GUEST.get(), stay.nights)
 
     @palm.function(retries=1, backoff=0.05)
     async def coroutine(self, stay: Stay) -> Bill | None:

@@ -24,6 +24,7 @@ from palm.errors import DeadLettered
 from palm.named_jobs import outbox
 from palm.named_jobs.blocks import dispatcher, sender, trials
 from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.job_types import JobTypes
 from palm.runtime.client.observer import observe
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
@@ -240,6 +241,35 @@ def test_turn_continues_across_pieces_and_has_one_block_of_results(sim, in_block
     sim.client().run("job", write_stays(sim, 16_000), "hotel.record")
 
     assert set(map(len, counts)) == {1} and statistics.median(chain(*counts)) > 0.9 * TURN_NS / 1e9 / QUICK_S
+
+
+@pytest.mark.usefixtures("in_pieces")
+@pytest.mark.parametrize("priority", [0, 1])
+def test_row_gets_its_own_payload_back_if_it_ends_after_its_piece(sim, in_blocks, monkeypatch, priority):
+    pairs = []
+
+    def observed(results, payload, types):
+        pairs.append((json.loads(results[0])["id"], json.loads(payload)["id"]))
+        return results
+
+    monkeypatch.setattr(answers, "with_digits", observed)
+    monkeypatch.setattr(JobTypes, "may_lose_digits", lambda *_: True)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    source = write_stays(sim, 10_000, nights=lambda id: "many" if id % 500 > 250 else FLAKY if id % 50 == 0 else 2)
+    options = {"into": Files(sim.folder / "{id}.jsonl"), "priority": priority, "max_failures": None}
+
+    assert sim.client().run("job", source, "hotel.retried_untyped", **options).ledger.delivered == 20 * 251
+    assert len(pairs) == len(in_blocks) > 1000 and all(result == payload for result, payload in pairs)
+
+
+@pytest.mark.usefixtures("in_pieces")
+def test_context_variable_that_a_generators_decorator_sets_reaches_no_other_row(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    run = sim.client().run("job", write_stays(sim, nights=lambda id: id % 100), "hotel.decorated")
+
+    named = [outcome.sequence for outcome in run.outcomes() if json.loads(outcome.results[0])["guest"]]
+    assert named == list(range(0, ROWS, 100)) and set(named) & set(in_blocks)
 
 
 def test_parquet_file_has_the_results_of_blocks_in_order_and_no_dictionary_of_ids(sim, in_blocks):

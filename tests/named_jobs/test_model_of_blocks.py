@@ -30,9 +30,20 @@ from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
 FUNCTIONS = ["record", "plain", "arguments", "model", "generator", "untyped", "text", "retried", "coroutine", "batched"]
+FUNCTIONS += ["retried_untyped", "decorated"]
 SINKS = [*["{id}.parquet"] * 4, "{id}.jsonl", "{id}.csv", "all.parquet", "all.csv"]
 GUESTS = ["ann", "bo b", "", "zoë", "a,b", 'say "hi"', "'=1", "1.250", "two\nlines", "id"]
-DAMAGE = ["\n", ",,,,\n", "x\n", '1,"open,2\n', "1,a,many,2,2026-01-01\n", "\ufeff", '1,5" disk,1,2,2026-01-01\n', "\r"]
+UNREADABLE_PIECE = "x\n" * 150
+DAMAGE = [
+    "\n",
+    ",,,,\n",
+    UNREADABLE_PIECE,
+    '1,"open,2\n',
+    "1,a,many,2,2026-01-01\n",
+    "\ufeff",
+    '1,5" disk,1,2,2026-01-01\n',
+    "\r",
+]
 
 
 def shrink_limits(patch):

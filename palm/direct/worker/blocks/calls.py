@@ -92,6 +92,8 @@ class BlockCalls:
         self._portions: list[int] = []
         self._finished: dict[int, Any] = {}
         """The outcomes from the scheduler, by sequence number."""
+        self._submitted: dict[int, Any] = {}
+        """The payloads that the encoder will need for rows in the scheduler, which may outlast their piece."""
         self._status = _Status()
 
     @property
@@ -133,7 +135,8 @@ class BlockCalls:
         count = self._collect_from_loop(self._loop) if self._loop else 0
         if self._finished:
             sequences = sorted(self._finished)
-            self._add_ended(sequences, list(map(self._finished.__getitem__, sequences)), [])
+            payloads = list(map(self._submitted.pop, sequences)) if self._submitted else []
+            self.ended.append(EndedRows(sequences, payloads, list(map(self._finished.__getitem__, sequences)), []))
             self._finished = {}
             count += len(sequences)
         return count
@@ -159,8 +162,9 @@ class BlockCalls:
             self._instance.scheduler.abandon(Abandon(self._header.job))
         self._forget_if_idle()
 
-    def _add_ended(self, sequences: Sequence[int], outcomes: list[Any], cells: list[Any]) -> None:
-        payloads = self._rows.payloads_of(sequences) if self._job.encoder.keeps_digits else []
+    def _add_from_loop(self, indexes: slice, outcomes: list[Any], cells: list[Any]) -> None:
+        sequences = self._rows.sequences[indexes]
+        payloads = list(self._rows.payloads[indexes]) if self._job.encoder.keeps_digits else []
         if self.ended and _are_adjacent(self.ended[-1].sequences, sequences):  # each would cost a `ResultBlock`
             last = self.ended.pop()
             sequences, payloads = range(last.sequences[0], sequences[-1] + 1), [*last.payloads, *payloads]
@@ -231,7 +235,7 @@ class BlockCalls:
             count_rows(self._instance, self._job.function, ended, failures, loop.uncounted_ns)
         loop.uncounted_ns = 0
         self._instance.note_split_progress(self._job.function)
-        self._add_ended(self._rows.sequences[indexes.start : indexes.stop], outcomes, cells)
+        self._add_from_loop(slice(indexes.start, indexes.stop), outcomes, cells)
         return len(outcomes)
 
     def _retry_if_raised(self, loop: _Loop, index: int, outcome: Any) -> Any:
@@ -257,6 +261,8 @@ class BlockCalls:
         instance, batch = self._instance, self._rows.batch(self._header, indexes, tries=tries)
         invoke = Invoke(next_invoke_id(self._worker.numbers), batch, None, backoff_ns=backoff_ns)
         self.scheduled += len(indexes)
+        if self._job.encoder.keeps_digits:
+            self._submitted.update(zip(batch.sequences, batch.payloads, strict=True))
         instance.leave_fast_path()
         instance.scheduler.local_jobs[self._header.job] = self._on_finished
         instance.scheduler.submit(invoke)

@@ -4,7 +4,7 @@ their job.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from typing import Any, Iterator, Mapping, NamedTuple, Sequence
 
 from msgspec.structs import replace
@@ -78,13 +78,6 @@ class BlockRows(Mapping[int, bytes]):
         payloads: Any = self.payloads if len(indexes) == len(self) else self.payloads[part]
         payloads = list(payloads) if as_json else payloads
         return Batch(header, 0, self.sequences[part], payloads, tries=tries, metadata=self)
-
-    def payloads_of(self, sequences: Sequence[int]) -> list[bytes]:
-        """Return the payloads of the rows with these sequence numbers, which must be in ascending order."""
-        start, stop = bisect_left(self.sequences, sequences[0]), bisect_right(self.sequences, sequences[-1])
-        if stop - start == len(sequences):
-            return list(self.payloads[start:stop])
-        return [self.payloads[bisect_left(self.sequences, sequence)] for sequence in sequences]
 
     def __getitem__(self, sequence: int) -> bytes:
         run = bisect_right(self._record_starts, sequence)
