@@ -182,7 +182,7 @@ def test_checked_dates_are_valid_and_decoded_as_from_json(kind, cls, texts, data
 )
 def test_a_block_of_lines_is_read_like_single_lines(path, pieces, format):
     path.write_bytes("".join(["1\r\n", *pieces]).encode(errors="surrogateescape"))
-    with mock.patch.object(line_formats.Lines, "_encode_plainly", return_value=[]):
+    with mock.patch.object(line_formats.Lines, "encode_plainly", return_value=[]):
         expected = read(Files(path, format=format))
     assert read(Files(path, format=format)) == expected
 

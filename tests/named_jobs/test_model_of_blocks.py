@@ -16,7 +16,7 @@ import pyarrow.parquet
 import pytest
 
 from palm import Files
-from palm.connectors.files.formats import raw_csv, raw_parquet
+from palm.connectors.files.formats import raw_csv, raw_json_lines, raw_parquet
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.sink.record_folder import RecordFolder
 from palm.errors import ClientClosed
@@ -55,6 +55,7 @@ def shrink_limits(patch):
     patch.setattr("palm.direct.worker.blocks.calls.PORTION_ROWS", 16)
     patch.setattr("palm.direct.worker.blocks.rows.PIECE_ROWS", 12)
     patch.setattr(raw_csv, "MAX_ROWS", 40)
+    patch.setattr(raw_json_lines, "MAX_ROWS", 40)
     patch.setattr(raw_parquet, "MIN_GROUP_ROWS", 20)
     patch.setattr(trials, "SAMPLE_ROWS", 8)
     patch.setattr(trials, "MAX_ROW_S", 1)
@@ -128,6 +129,7 @@ def observe(patch):
 
     note(dispatcher.Dispatcher, "on_answer", describe_answer)
     note(CsvRows, "read_unparsed", lambda text, *_: ["raw rows"] if text else [])
+    note(raw_json_lines.RawJsonLinesReader, "read", lambda rows, _: ["raw rows of JSON Lines"] if rows else [])
     note(raw_parquet.RawParquetReader, "read", lambda rows, _: ["raw rows of Parquet"] if rows else [])
     note(RecordFolder, "write_with_blocks", lambda is_written, *_: ["tables"] if is_written else [])
 
@@ -224,9 +226,9 @@ def test_tables_of_blocks_equal_single_rows_under_faults():
         compare("plain", seed, with_faults=True)
 
 
-@pytest.mark.reaches("a fault", "raw rows of Parquet")
-def test_raw_rows_of_parquet_equal_single_rows_under_faults(monkeypatch):
-    """Few random examples have a large Parquet file, so these seeds are chosen."""
+@pytest.mark.reaches("a fault", "raw rows of Parquet", "raw rows of JSON Lines")
+def test_raw_rows_of_json_equal_single_rows_under_faults(monkeypatch):
+    """Few random examples have a large Parquet or JSON Lines file, so these seeds are chosen."""
     monkeypatch.setattr("palm.named_jobs.queues.MAX_BACKLOG", 64)  # so that blocks begin before the file is read
-    for seed in 2, 17, 23:
+    for seed in 23, 26, 30, 32:
         compare("model", seed, with_faults=True)

@@ -1,4 +1,4 @@
-"""`RawRows`, rows of a file that a job passes on as one text: unparsed lines of CSV, or the JSON of Parquet rows."""
+"""`RawRows`, rows of a file that a job passes on as one text: unparsed lines of CSV, or lines of JSON."""
 
 from __future__ import annotations
 

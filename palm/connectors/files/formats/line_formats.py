@@ -120,7 +120,7 @@ class Lines:
     def __init__(self, text: TextFile, *, is_json: bool, fields: JsonFields | None = None) -> None:
         self.text = text
         self.tell, self.seek = text.tell, text.seek
-        self._is_json = is_json
+        self.is_json = is_json
         self.fields = fields
 
     @cached_property
@@ -132,15 +132,15 @@ class Lines:
     def read(self, count: int, size_bytes: int) -> Block:
         while lines := self.text.read_lines(count, size_bytes):
             numbers = self.text.last_line_numbers(len(lines))
-            if payloads := self._encode_plainly(lines):
+            has_text = self.is_json or all(map(str.strip, lines, repeat(BLANK)))
+            if has_text and len(payloads := self.encode_plainly("".join(lines))) == len(lines):
                 return Block(numbers, payloads)
             if records := self._encode_carefully(numbers, lines):
                 return Block.of(records)
         return Block.of({})
 
-    def _encode_plainly(self, lines: list[str]) -> list[bytes]:
-        """Return the payloads, or nothing unless every line is a valid record."""
-        text = "".join(lines)
+    def encode_plainly(self, text: str) -> list[bytes]:
+        """Return the payload of each line, or nothing if one is invalid or needs a change."""
         has_mixed_endings = "\r" in text and not text.count("\r") == text.count("\r\n") == text.count("\n")
         if has_mixed_endings or "\ufeff" in text or len(text) > MAX_PAYLOAD_BYTES:
             return []
@@ -148,12 +148,11 @@ class Lines:
             payloads = text.encode().splitlines()
             if self.fields is not None and not self.fields.all_fit(payloads):
                 return []
-            if self._is_json and self.fields is None:
+            if self.is_json and self.fields is None:
                 deque(map(_check_json, payloads), maxlen=0)  # also fails for a blank line
         except (ValueError, RecursionError):
             return []
-        has_text = self._is_json or all(map(str.strip, lines, repeat(BLANK)))
-        return payloads if has_text and len(payloads) == len(lines) else []
+        return payloads
 
     def _encode_carefully(self, numbers: range, lines: list[str]) -> dict[int, bytes | Unreadable]:
         records = dict[int, bytes | Unreadable]()
@@ -165,7 +164,7 @@ class Lines:
                     records[number] = payload = line.rstrip("\r\n").encode()
                     if self.fields is not None:
                         records[number] = self.fields.fit(payload)
-                    elif self._is_json:
+                    elif self.is_json:
                         _check_json(payload)
                 except (ValueError, RecursionError) as error:
                     advice = describe_non_finite(line if self.fields is None else line.replace("NaN", "null"))

@@ -84,6 +84,7 @@ class TextFile:
         self.line_number = 0
         self._unread: deque[str] = deque()
         newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
+        self._newline = newline
         self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)
 
     def __iter__(self) -> Iterator[str]:
@@ -119,8 +120,8 @@ class TextFile:
         return text
 
     def unread(self, text: str) -> None:
-        """Put back the result of `read_text`, for `read_lines`. The file must have been opened with `any_newline`."""
-        self._unread += io.StringIO(text, newline="").readlines()
+        """Put back the result of `read_text`, for `read_lines`. It needs `any_newline`, or a file with line feeds."""
+        self._unread += io.StringIO(text, newline=self._newline).readlines()
         if len(self._unread[-1]) > MAX_PAYLOAD_BYTES:  # its end has been skipped already
             self._unread[-1] = self._unread[-1][:MAX_PAYLOAD_BYTES] + "\n"
 

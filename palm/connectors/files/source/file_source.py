@@ -17,9 +17,10 @@ from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
-from palm.connectors.files.formats.line_formats import join_lines
+from palm.connectors.files.formats.line_formats import Lines, join_lines
 from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.raw_csv import RawReader
+from palm.connectors.files.formats.raw_json_lines import RawJsonLinesReader
 from palm.connectors.files.formats.raw_parquet import RawParquetReader
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
@@ -49,6 +50,8 @@ should not wait long for its first batch.
 """
 BATCH_BYTES = 4 << 20
 """A batch of records ends as soon as its total size reaches this limit."""
+
+AnyRawReader = RawReader | RawJsonLinesReader | RawParquetReader
 
 SAMPLE_RECORDS = 256
 """How many of a large file's first records are parsed at once, to see whether any is readable."""
@@ -124,7 +127,7 @@ class FileSource:
         self._lines: list[Sequence[Any]] = []
         """The lines of the records that were read last, for each block."""
         self._format: Format = "whole"
-        self._raw: RawReader | RawParquetReader | None = None
+        self._raw: AnyRawReader | None = None
         """Set if the current file may be read as `RawRows`."""
         self._has_readable_record = False
 
@@ -198,7 +201,7 @@ class FileSource:
             return RecordBatch(payloads, self._position(), ids or None, origins)
         return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
 
-    def _next_raw_rows(self, reader: RawReader | RawParquetReader) -> Batch | None:
+    def _next_raw_rows(self, reader: AnyRawReader) -> Batch | None:
         rows, current = reader.read(), self._current
         if rows is None:
             return None
@@ -317,7 +320,11 @@ class FileSource:
         )
         self._raw = None
         if self.may_return_raw_rows and not self._constants:
-            self._raw = RawReader.of(request, self._reader) or RawParquetReader.of(request, self._reader)
+            self._raw = (
+                RawReader.of(request, self._reader)
+                or RawJsonLinesReader.of(request, self._reader)
+                or RawParquetReader.of(request, self._reader)
+            )
         return True
 
     def _prepare_file(self, index: int) -> None:
@@ -428,7 +435,7 @@ class FileSource:
 
     def _skip_raw_rows(self, stop: int) -> None:
         current, reader = self._current, self._reader
-        while current.records < stop and not current.is_at_end and isinstance(reader, CsvRows | ParquetRows):
+        while current.records < stop and not current.is_at_end and isinstance(reader, CsvRows | Lines | ParquetRows):
             count, text = _read_text(reader, min(stop - current.records, BATCH_RECORDS))
             current.checksum = zlib.crc32(text, current.checksum)
             current.records += count
@@ -445,7 +452,7 @@ class FileSource:
         return is_same
 
 
-def _read_text(reader: CsvRows | ParquetRows, count: int) -> tuple[int, bytes]:
+def _read_text(reader: CsvRows | Lines | ParquetRows, count: int) -> tuple[int, bytes]:
     """Read up to `count` records. Returns their number, and the text that they have as `RawRows`."""
     if isinstance(reader, CsvRows):
         lines = reader.text.read_lines(count, BATCH_BYTES)
