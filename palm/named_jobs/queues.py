@@ -12,7 +12,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any, Callable, Sequence
 
-from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.blocks.raw_rows import NO_LAYOUT, RawRows
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.progress import Inputs, Progress
 from palm.named_jobs.records import results_of
@@ -27,7 +27,7 @@ that the workers stay busy during a slow commit.
 """
 
 RAW_ROWS_PER_INPUT = 4
-"""How many raw rows count as one input of the backlog. They take less memory, and pass several times as fast."""
+"""How many unparsed rows count as one input of the backlog. They take less memory, and pass several times as fast."""
 
 MAX_TABLE_BACKLOG_BYTES = 8 << 20
 """The same for tables that are waiting for a commit. A commit copies its results several times as one value, and the
@@ -119,7 +119,8 @@ class InputQueue:
 def _weight_of(payloads: Sequence[bytes] | RawRows) -> tuple[int, int]:
     """Return the count and the size that inputs add to the backlog."""
     if isinstance(payloads, RawRows):
-        return len(payloads) // RAW_ROWS_PER_INPUT + 1, len(payloads.text)
+        count = len(payloads) if payloads.layout == NO_LAYOUT else len(payloads) // RAW_ROWS_PER_INPUT + 1
+        return count, len(payloads.text)
     return len(payloads), sum(map(len, payloads))
 
 
