@@ -76,8 +76,6 @@ MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
 another thread is blocked until that commit. Otherwise the job waits for the longest interval, because each commit costs
 CPU time.
 """
-MAX_BLOCK_COMMIT_INTERVAL_S = 0.1
-"""The longest interval while rows go in blocks. Their function is too quick to call a service, so repeats are cheap."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -609,8 +607,7 @@ def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: Dir
 def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
     time.sleep(max(0.0, committed_at + MIN_COMMIT_INTERVAL_S - time.monotonic()))
     with shared.threads.changed:
-        interval_s = MAX_BLOCK_COMMIT_INTERVAL_S if shared.traits.types.is_in_blocks else MAX_COMMIT_INTERVAL_S
-        remaining_s = committed_at + interval_s - time.monotonic()
+        remaining_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
         shared.threads.changed.wait_for(lambda: shared.is_commit_awaited, max(0.0, remaining_s))
         shared.threads.changed.wait_for(
             lambda: shared.threads.is_stopping or not shared.outcome_queue.is_preparing, STOP_CHECK_INTERVAL_S
