@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from palm.connectors.files.formats.conventions import Conventions
 from palm.connectors.files.formats.csv_screening import has_skipped_line, outline_of
 from palm.connectors.files.formats.interfaces import OpenRequest
-from palm.connectors.files.formats.raw_csv import RawReader
+from palm.connectors.files.formats.raw_csv import RawCsvReader
 from palm.connectors.files.formats.readers import open_reader
 from palm.connectors.files.formats.text import BLANK
 from palm.connectors.files.read_options import ReadOptions
@@ -43,7 +43,7 @@ def read_all(path, options, fields, *, is_raw):
         location, conventions = Location(str(path), {}, is_output=False), Conventions(has_all_separators=True)
         request = OpenRequest(location, path.name, options, types, lambda: fields, stack, None, conventions)
         reader, _ = open_reader(request)
-        raw_reader = RawReader.of(request, reader)
+        raw_reader = RawCsvReader.of(request, reader)
         while True:
             if raw_reader and (rows := raw_reader.read()):
                 stored.append(rows)

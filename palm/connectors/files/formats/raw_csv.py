@@ -48,7 +48,7 @@ class Layout(Struct, frozen=True, kw_only=True):
     max_payload_bytes: int
 
 
-class RawReader:
+class RawCsvReader:
     """Reads those passages of an open file that need not be parsed at once."""
 
     def __init__(self, request: OpenRequest, reader: CsvRows) -> None:
@@ -56,7 +56,7 @@ class RawReader:
         self._reader = reader
 
     @classmethod
-    def of(cls, request: OpenRequest, reader: Reader) -> RawReader | None:
+    def of(cls, request: OpenRequest, reader: Reader) -> RawCsvReader | None:
         """Return None unless the job takes raw rows, and the file is large enough to gain from them."""
         if not request.types.max_raw_payload_bytes or not isinstance(reader, CsvRows):
             return None

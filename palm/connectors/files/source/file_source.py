@@ -19,7 +19,7 @@ from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.line_formats import Lines, join_lines
 from palm.connectors.files.formats.parquet import ParquetRows
-from palm.connectors.files.formats.raw_csv import RawReader
+from palm.connectors.files.formats.raw_csv import RawCsvReader
 from palm.connectors.files.formats.raw_json_lines import RawJsonLinesReader
 from palm.connectors.files.formats.raw_parquet import RawParquetReader
 from palm.connectors.files.formats.readers import open_reader, read_records
@@ -51,7 +51,7 @@ should not wait long for its first batch.
 BATCH_BYTES = 4 << 20
 """A batch of records ends as soon as its total size reaches this limit."""
 
-AnyRawReader = RawReader | RawJsonLinesReader | RawParquetReader
+AnyRawReader = RawCsvReader | RawJsonLinesReader | RawParquetReader
 
 SAMPLE_RECORDS = 256
 """How many of a large file's first records are parsed at once, to see whether any is readable."""
@@ -321,7 +321,7 @@ class FileSource:
         self._raw = None
         if self.may_return_raw_rows and not self._constants:
             self._raw = (
-                RawReader.of(request, self._reader)
+                RawCsvReader.of(request, self._reader)
                 or RawJsonLinesReader.of(request, self._reader)
                 or RawParquetReader.of(request, self._reader)
             )
