@@ -128,7 +128,7 @@ def generated(invocation, index, value):
         {release}
         return (), result_outcome(invocation, index, results)
     count = len(cells) // width
-    return cells, flat_outcomes[count] if count < 64 else FLAT * count
+    return cells, flat_outcomes[count] if count < len(flat_outcomes) else FLAT * count
 """
 """The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
 
