@@ -20,6 +20,7 @@ from pyarrow import types
 
 from palm.connectors.files.formats.arrow_values import simplified
 
+_DATE_CHARS = len("0001-01-01")
 _DAY_US = 86_400 * 10**6
 _PYTHON_DAYS = range(-719_162, 2_932_897)
 """The years 1 to 9999, in days since 1970."""
@@ -164,8 +165,11 @@ def _convert(column: Any) -> Any:
 def _timestamps(column: Any) -> Any:
     in_utc = column.cast(pyarrow.timestamp("us"))  # fails if it would drop nanoseconds
     _check_days(in_utc.view("int64"), _DAY_US, _PYTHON_DAYS)
-    texts = pyarrow.compute.replace_substring(in_utc.cast("string"), ".000000", "")
-    texts = pyarrow.compute.replace_substring(texts, " ", "T").to_pylist()
+    try:
+        texts = in_utc.cast(pyarrow.timestamp("s")).cast("string")
+    except ValueError:  # some have a fraction
+        texts = pyarrow.compute.replace_substring(in_utc.cast("string"), ".000000", "")
+    texts = pyarrow.compute.binary_replace_slice(texts, _DATE_CHARS, _DATE_CHARS + 1, "T").to_pylist()
     if column.type.tz is None:
         return texts
     # pyarrow returns pandas' class for nanoseconds if that is installed, and its JSON is that of `isoformat`.
