@@ -12,7 +12,7 @@ from itertools import chain, count, pairwise
 from typing import Any, Callable, Iterator, Mapping, Protocol, Sequence
 
 from palm.core.effect import ResultKey
-from palm.core.message import Status
+from palm.core.message import Peer, Status
 from palm.core.route import Route
 from palm.errors import ClientClosed, PalmError
 from palm.messaging.core import ClientCore
@@ -21,6 +21,7 @@ from palm.messaging.jobs.result_wait import ResultWait
 from palm.messaging.jobs.runner import JobRunner, MessageMetadata
 from palm.messaging.payloads import form_of_results
 from palm.messaging.steps import client_closed_error, run_steps
+from palm.named_jobs.interim_answers import InterimQueue
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import Ending, Inputs, JobStopped, Progress
@@ -31,6 +32,7 @@ from palm.named_jobs.unfinished import ReducedMessages, UnfinishedMessages
 from palm.payloads.declared import StringForm
 from palm.runtime.user_code.scope import complete, raise_if
 from palm.wire.metadata import encode_metadata
+from palm.wire.monitoring import InterimAnswer
 from palm.wire.source_record import NO_RECORD, encode_record
 
 ROTATE_AFTER_MESSAGES = 16_384
@@ -90,7 +92,7 @@ class Segment:
 
     The job sends the inputs in `first`, and then calls `next_inputs` for further inputs until `next_inputs` returns
     None. `sends_records` is false if their sequence numbers are not those of the named job. A route with a reduction
-    needs `reduced`.
+    needs `reduced`. `on_interim` is called on the thread of `run`, before the ending of the answer's message.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Segment:
         *,
         sends_records: bool = True,
         reduced: ReducedMessages | None = None,
+        on_interim: Callable[[Peer, InterimAnswer], None] | None = None,
     ) -> None:
         self._sends_records = sends_records
         self.form = StringForm.OTHER
@@ -119,6 +122,7 @@ class Segment:
         self._metadata: dict[int, bytes] = {}
         self._signal = client.core.world.create_signal()
         self._is_abandoned = False
+        self._interims = None if on_interim is None else InterimQueue(on_interim, self._signal.set)
         self._runner = runner = options.create_runner(
             client.core,
             chain.from_iterable(self._batches(first, next_inputs)),
@@ -198,7 +202,10 @@ class Segment:
     def _pop(self) -> Chunk | None:
         if self._threads.is_stopping or self._is_abandoned:
             raise JobStopped
-        return self._runner.pop_chunk()
+        chunk = self._runner.pop_chunk()
+        if self._interims is not None:
+            self._interims.deliver()  # only now, or one might arrive between this and the chunk that ends its message
+        return chunk
 
     def _deliver(self, chunk: Chunk, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
         indexes, payloads, statuses = chunk
@@ -215,6 +222,8 @@ class Segment:
         assert engine is not None, "only open jobs are read"
         assert self._runner.number is not None, "an open job has a number"
         engine.holdups[self._runner.number] = self._client.explain_holdup
+        if self._interims is not None:
+            self._interims.listen(engine, self._runner.number)
         payload_form, self.form = engine.directory.declared(route[0]).argument, form_of_results(engine.directory, route)
         while inputs is not None:
             with self._threads.changed:

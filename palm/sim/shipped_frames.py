@@ -10,7 +10,7 @@ from palm.core.text.names import SHIPPED
 from palm.errors import BadFrame
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
-from palm.wire.monitoring import decode_monitoring
+from palm.wire.monitoring import InterimAnswer, decode_monitoring
 from palm.wire.shipping import FileReply
 
 _FILE_ENVELOPE = encode_control(Monitoring(b""))
@@ -18,9 +18,9 @@ _STAGE_SUFFIX = f".{SHIPPED}".encode()
 
 
 def varies_between_runs(parts: tuple[bytes, ...]) -> bool:
-    """Whether a frame has a split, a split's answer or a file reply. Only its routes and type decide, not a payload."""
+    """Whether a frame has a split, a block, an answer or a file reply. Only its routes and type decide."""
     if len(parts) == 2 and parts[0] == _FILE_ENVELOPE:
-        return isinstance(decode_monitoring(parts[1]), FileReply)
+        return isinstance(decode_monitoring(parts[1]), FileReply | InterimAnswer)
     if not parts or parts[0].find(_STAGE_SUFFIX) < 0:  # this spares decoding almost all frames
         return False
     try:

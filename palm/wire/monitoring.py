@@ -148,7 +148,19 @@ class LostTypes(Struct, tag="lost types"):
     columns: list[tuple[ColumnPath, LostType]]
 
 
-MonitoringMessage = ClientReport | StatusQuery | InstanceReport | CancelJob | LostTypes | FileCall | FileReply
+class InterimAnswer(Struct, tag="interim"):
+    """An instance's answer about the message `index` of the client's job `number`, which is still running. It costs
+    both sides much less than a result, but is not repeated if it is lost.
+    """
+
+    number: int
+    index: int
+    data: bytes
+
+
+MonitoringMessage = (
+    ClientReport | StatusQuery | InstanceReport | CancelJob | LostTypes | FileCall | FileReply | InterimAnswer
+)
 
 _DECODER: msgspec.msgpack.Decoder[MonitoringMessage] = msgspec.msgpack.Decoder(MonitoringMessage)
 
@@ -158,7 +170,7 @@ def encode_monitoring(message: MonitoringMessage) -> Frame:
     return (encode_control(as_control(message)),)
 
 
-def encode_file_message(message: FileCall | FileReply) -> Frame:
+def encode_large_message(message: FileCall | FileReply | InterimAnswer) -> Frame:
     """Put the message in a frame's second part, because only that is fragmented for a slow link."""
     return encode_control(Monitoring(b"")), msgspec.msgpack.encode(message)
 

@@ -20,7 +20,7 @@ from palm.direct.client.served_sink import ServedSink
 from palm.direct.client.served_source import ServedSource
 from palm.direct.messages import Answer, Place
 from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable, version_of
-from palm.wire.monitoring import decode_monitoring, encode_file_message
+from palm.wire.monitoring import decode_monitoring, encode_large_message
 from palm.wire.shipping import MAX_GROUP_OPERATIONS, MAX_PIECE_BYTES, FileCall, FileName, Group, Read, Stat, Write
 from tests.connectors.direct_servers import Shop
 from tests.direct.test_direct_jobs import write_orders
@@ -102,7 +102,7 @@ def test_group_allows_only_what_its_operations_would_alone(grant):
     ],
 )
 def test_group_cannot_make_the_client_hold_more_than_a_piece(operations, is_valid):
-    _, body = encode_file_message(FileCall(b"token", 0, {"type": "group", "operations": operations}))
+    _, body = encode_large_message(FileCall(b"token", 0, {"type": "group", "operations": operations}))
     assert (decode_monitoring(body) is not None) == is_valid
 
 
@@ -162,7 +162,7 @@ def test_client_answers_only_a_worker_with_the_token_of_a_running_split(sim, mon
         peer, right_token = splits[0]
         assert instance.serving.has_caller(peer)
         call = FileCall(token or right_token, number, Read(FileName(None, b"in.csv"), 0, 9))
-        instance.host.transport.send(peer, encode_file_message(call))
+        instance.host.transport.send(peer, encode_large_message(call))
 
     monkeypatch.setattr(FileServer, "_reply", observed_reply)
     sim.at(sim.now + 2, lambda: [ask(worker, -1), ask(stranger, -2), ask(worker, -3, b"wrong")])

@@ -170,6 +170,14 @@ class GuardedHotel(Hotel):
         yield
 
 
+class KeyedHotel(palm.KeyedServer):
+    def key(self, stay: PlainStay) -> str:
+        return stay.guest
+
+    def count(self, nights: int | None, stay: PlainStay) -> tuple[int, None]:
+        return (nights or 0) + stay.nights, None
+
+
 @dataclass
 class TextStay:
     id: int

@@ -11,7 +11,7 @@ import statistics
 import time
 import weakref
 from collections import Counter
-from itertools import chain
+from itertools import chain, pairwise
 
 import pyarrow.parquet
 import pytest
@@ -29,7 +29,18 @@ from palm.runtime.client.observer import observe
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
 from tests.direct.test_model_of_direct_jobs import supervise
-from tests.named_jobs.block_servers import FLAKY, LONGER, POISON, RAISES, REQUEST, SLOW, GuardedHotel, Hotel, TextHotel
+from tests.named_jobs.block_servers import (
+    FLAKY,
+    LONGER,
+    POISON,
+    RAISES,
+    REQUEST,
+    SLOW,
+    GuardedHotel,
+    Hotel,
+    KeyedHotel,
+    TextHotel,
+)
 from tests.named_jobs.test_model_of_blocks import shrink_limits
 
 ROWS = 3000
@@ -125,6 +136,35 @@ def test_job_stays_row_by_row(sim, in_blocks, route, options, settings):
 
     assert sim.client().run("job", write_stays(sim, 1500), route, **options).ledger.delivered == 1500
     assert not in_blocks
+
+
+def test_keyed_server_gets_single_rows(sim, in_blocks):
+    sim.serve(KeyedHotel, name="hotel", service_s=0)
+
+    assert sim.client().run("job", write_stays(sim, 1500), "hotel.count").ledger.delivered == 1500
+    assert not in_blocks
+
+
+def test_source_other_than_files_stays_row_by_row(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=0)
+    stays = [{"id": id, "guest": "ann", "nights": 2} for id in range(ROWS)]
+
+    assert sim.client().run("job", stays, "hotel.plain").ledger.delivered == ROWS
+    assert not in_blocks
+
+
+@pytest.mark.parametrize("function", ["record", "untyped"])
+def test_types_of_parquet_come_from_as_many_results_as_row_by_row(sim, in_blocks, monkeypatch, function):
+    def count_first_results(server):
+        into = Files(sim.folder / server / "{id}.parquet")
+        sim.client().run(server, write_stays(sim, 12_000), f"{server}.{function}", into=into)
+        return pyarrow.parquet.read_metadata(min((sim.folder / server).glob("*.parquet"))).num_rows
+
+    monkeypatch.setattr(outbox, "MAX_OUTPUT_BYTES", 400_000)
+    sim.serve(Hotel, name="rows", service_s=10 * QUICK_S)  # so that few results arrive with the last commit
+    sim.serve(Hotel, name="blocks", service_s=QUICK_S)
+
+    assert count_first_results("rows") <= count_first_results("blocks") < 12_000 and in_blocks
 
 
 def test_workers_of_another_release_get_single_rows_and_the_job_is_not_marked(sim, in_blocks, monkeypatch):
@@ -342,12 +382,47 @@ def test_crash_repeats_at_most_one_answer_and_a_drain_nothing(sim, in_blocks, fa
 def test_worker_that_is_cut_off_runs_only_the_turns_that_were_requested(sim, in_blocks, monkeypatch):
     turn_rows = 50
     monkeypatch.setattr(queue, "TURN_NS", round(turn_rows * QUICK_S * 1e9))
+    monkeypatch.setattr(queue, "TURNS_PER_REQUEST", 2)
     monkeypatch.setattr(raw_csv, "MAX_ROWS", 200)
     sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
     sim.when("handling", lambda name: sim.cut(f"* <-> {name}", 60), nth=4500)
 
     assert sim.client().run("job", write_stays(sim, 8000), "hotel.plain").ledger.delivered == 8000
-    assert turn_rows < sim.count("handling") - 8000 <= sender.BLOCKS_PER_WORKER * (turn_rows + 1)
+    assert turn_rows < sim.count("handling") - 8000 <= sender.BLOCKS_PER_WORKER * 2 * (turn_rows + 1)
+
+
+@pytest.mark.parametrize("function", ["record", "untyped", "coroutine"])
+def test_block_needs_one_request_for_several_answers(sim, in_blocks, monkeypatch, function):
+    requests, on_request = [], queue.BlockQueue.on_request
+    monkeypatch.setattr(queue.BlockQueue, "on_request", lambda *arguments: requests.append(on_request(*arguments)))
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    sim.client().run("job", write_stays(sim, 16_000), f"hotel.{function}")
+
+    assert sim.count("handling") == 16_000 and len(in_blocks) / len(requests) > 2 * TURN_NS / 1e9 / QUICK_S
+
+
+@pytest.mark.usefixtures("in_pieces")
+def test_answers_are_10_ms_apart_although_parsing_takes_time(sim, in_blocks, monkeypatch):
+    times, parse, send = [], queue.BlockRows, queue.BlockQueue.send
+
+    def parse_slowly(piece):
+        time.sleep(0.0009)
+        return parse(piece)
+
+    def observed(self, message, answer, **options):
+        times.append(sim.now)
+        return send(self, message, answer, **options)
+
+    monkeypatch.setattr(queue, "BlockRows", parse_slowly)
+    monkeypatch.setattr(queue.BlockQueue, "send", observed)
+    monkeypatch.setattr(raw_csv, "MAX_ROWS", 2000)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+
+    sim.client().run("job", write_stays(sim, 16_000), "hotel.plain")
+
+    gaps = [later - earlier for earlier, later in pairwise(times)]
+    assert len(gaps) > 20 and statistics.quantiles(gaps)[-1] <= 0.01
 
 
 @pytest.mark.parametrize("fault", ["crash", "drain", "freeze"])

@@ -21,6 +21,7 @@ from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.sink.record_folder import RecordFolder
 from palm.errors import ClientClosed
 from palm.named_jobs.blocks import dispatcher, trials
+from palm.named_jobs.interim_answers import InterimQueue
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
 from tests.direct.test_model_of_direct_jobs import read_folder, supervise
@@ -136,7 +137,8 @@ def observe(patch):
 
 def summarize(run, out):
     def describe(error):
-        return error and (type(error), re.sub(r"\b[0-9a-f]{8,}\b|attempt \d+|/(rows|blocks)/", "", str(error)))
+        """If two sinks reject a result, the error names whichever was first."""
+        return error and (type(error), re.sub(r"\b[0-9a-f]{8,}\b|attempt \d+|/(rows|blocks)/[^']*", "", str(error)))
 
     outcomes = [
         (one.sequence, one.id.rpartition(":")[2], one.payload, one.results, describe(one.error))
@@ -146,7 +148,7 @@ def summarize(run, out):
     return run.ledger, outcomes, [read_folder(str(folder)) for folder in sorted(out.glob("*"))]
 
 
-def compare(function, seed, *, with_faults):
+def compare(function, seed, *, with_faults, service_s=None):
     rng = Random(seed)
     server = rng.choice([servers.Hotel] * 3 + [servers.GuardedHotel])
     sinks = rng.sample(SINKS, rng.choice([0, 1, 1, 1, 2]))
@@ -158,9 +160,9 @@ def compare(function, seed, *, with_faults):
         write_input(rng, sim.folder / "in")
         instances = rng.choice([1, 2, 3])
         sim.serve(server, name="rows", instances=instances, service_s=1e-5, shipped_jobs=False)
-        sim.serve(server, name="blocks", instances=instances, service_s=rng.choice([0, 1e-5]))
+        sim.serve(server, name="blocks", instances=instances, service_s=service_s or rng.choice([0, 1e-5]))
         supervise(sim, "blocks", instances)
-        clients = [sim.client()]
+        clients, long_freezes_s = [sim.client()], [12, 40]  # together, less than a job waits for its only server
 
         def run(name):
             into = [Files(sim.folder / name / f"{index}/{sink}") for index, sink in enumerate(sinks)]
@@ -180,7 +182,7 @@ def compare(function, seed, *, with_faults):
             if fault == "cut":
                 sim.cut(f"* <-> {target}", rng.choice([0.3, 12]))
             elif fault == "freeze":
-                sim.freeze(target, rng.choice([1, 40]))
+                sim.freeze(target, rng.choice([1, long_freezes_s.pop()]))
             elif fault in ("crash", "drain"):
                 getattr(sim, fault)(target)
 
@@ -217,6 +219,28 @@ def test_blocks_equal_single_rows(function, seed):
 @random_examples(6)
 def test_blocks_equal_single_rows_under_faults(function, seed):
     compare(function, seed, with_faults=True)
+
+
+@pytest.mark.reaches("a lost answer", "a repeated answer", "a late answer")
+@pytest.mark.parametrize("function", sampled(["generator", "retried_untyped", "model"], ["generator"]))
+@random_examples(4)
+def test_blocks_equal_single_rows_whatever_happens_to_interim_answers(function, seed):
+    rng, add, late = Random(seed), InterimQueue._add, []
+
+    def add_unreliably(*arguments):
+        fate = rng.choice(["a lost answer", "a repeated answer", "a late answer", "an answer"])
+        reach(fate)
+        if fate == "a late answer":
+            late.append(arguments)
+        elif fate != "a lost answer":
+            for answer in [*late, arguments, *[arguments] * (fate == "a repeated answer")]:
+                add(*answer)
+            late.clear()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(InterimQueue, "_add", add_unreliably)
+        patch.setattr("palm.direct.worker.blocks.queue.TURN_NS", 50_000)
+        compare(function, seed, with_faults=True, service_s=1e-5)
 
 
 @pytest.mark.reaches("a fault", "tables")

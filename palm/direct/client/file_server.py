@@ -18,7 +18,7 @@ from palm.direct.client.served_sink import ServedSink
 from palm.direct.client.served_source import ServedSource
 from palm.direct.messages import Place, Shipping, SplitRequest
 from palm.named_jobs.sender_context import SenderContext
-from palm.wire.monitoring import encode_file_message
+from palm.wire.monitoring import encode_large_message
 from palm.wire.shipping import MAX_CALLS, FileCall, FileReply, FileResult
 
 IN_TRANSIT_BYTES = 32 << 20
@@ -140,7 +140,7 @@ class FileServer:
     def _reply(self, received: _Received, result: FileResult) -> None:
         peer, call, _, received_at = received
         reply = FileReply(call.token, call.number, result, self._pending[peer], self._host.now() - received_at)
-        self._host.transport.send(peer, encode_file_message(reply))
+        self._host.transport.send(peer, encode_large_message(reply))
 
 
 def _place_of(location: Location) -> Place:

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 from math import inf
-from typing import Any, Callable, NamedTuple, TypeVar
+from typing import Any, Callable, NamedTuple, Sequence, TypeVar
 
 from palm.core.effect import Invoke
 from palm.core.message import Failure, Status, count_answers
+from palm.direct.worker.forked_slices import stop_in_children
 from palm.direct.worker.outcomes import SUCCESS_CLASSES, Outcome, classes_of, outcome_of_call
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.row_messages import RowMessages
@@ -48,6 +49,7 @@ class Bypass:
         self.turn = turn
         self.is_slice_over = False
         self.slice_ends_at = inf
+        stop_in_children(self)
         self._is_closed = False
         self._host = instance.host
         self._function = function
@@ -70,7 +72,7 @@ class Bypass:
         outcomes: list[Outcome] = []
         while True:
             returned: list[Any] = []
-            call = _Call(partial(run_slice, returned), self._host.now)
+            call = _Call(partial(run_slice, returned), self._host.now, returned)
             self._run(call, may_give_up=may_give_up)
             outcomes += self._record_slice(returned.copy(), self._host.now() - call.began)
             if len(outcomes) == count or self.turn.must_end(rows):
@@ -120,7 +122,7 @@ class Bypass:
         stats = self.instance.invoker.stats_of[self._function]
         stats.in_flight += 1
 
-        def on_end(_: list[None]) -> None:
+        def on_end(_: list[Any]) -> None:
             timer.cancel()
             stats.in_flight -= 1
             call.has_ended = True
@@ -139,20 +141,23 @@ class Bypass:
 class _Call:
     """Work for an executor, which must not raise. `began` leaves out its wait behind other messages."""
 
-    def __init__(self, work: Callable[[], Any], now: Callable[[], int]) -> None:
+    def __init__(self, work: Callable[[], Any], now: Callable[[], int], outcomes: Sequence[Any] = ()) -> None:
         self.began = now()
         self.value: Any = None
         self.error: Exception | None = None
         self.has_ended = False
         self._work = work
         self._now = now
+        self._outcomes = outcomes
 
-    def run(self) -> None:
+    def run(self) -> Any:
+        """Return the last of the work's `outcomes`, with which the executor ends a child that a row has forked."""
         self.began = self._now()
         try:
             self.value = self._work()
         except Exception as error:  # raised again on the split's thread
             self.error = error
+        return self._outcomes[-1] if self._outcomes else None
 
 
 class BypassInvocation(Invocation):

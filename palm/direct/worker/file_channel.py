@@ -20,7 +20,7 @@ from palm.direct.worker.transfer_window import TransferWindow
 from palm.direct.worker.turn import SplitMessage
 from palm.direct.worker.worker import Worker
 from palm.ports.host import Signal, Timer
-from palm.wire.monitoring import encode_file_message
+from palm.wire.monitoring import encode_large_message
 from palm.wire.shipping import MAX_CALLS, FileCall, FileReply, FileResult, Group, Operation, Read, Write
 
 PROBE_INTERVAL_NS = 250_000_000
@@ -129,7 +129,7 @@ class FileChannel:
 
     def _send(self, operation: Operation | None) -> int:
         number = next(self._worker.file_call_numbers)
-        self._host.transport.send(self._client, encode_file_message(FileCall(self._token, number, operation)))
+        self._host.transport.send(self._client, encode_large_message(FileCall(self._token, number, operation)))
         return number
 
     def _on_reply(self, reply: FileReply) -> None:

@@ -114,18 +114,19 @@ class FlatFunction:
         fields = self.payload_fields.items()
         return all(name in records.names and _classes_in(records, name) == {field.cls} for name, field in fields)
 
-    def call_source(self, cells: list[str]) -> str:
-        """Return statements for `scope` that call the method in `context` with an expression for each field, and set
-        `record` to its result.
+    def call_source(self, cells: list[str], statement: str) -> str:
+        """Return statements for `scope` that call the method with an expression for each field. `statement` is the
+        last of them, with placeholders for the `function` and its `arguments`.
         """
         if not self._is_rpc:
-            return "\n".join(["row = new(Payload)", self._assignments(cells), "record = context.run(method, row)"])
+            call = statement.format(function="method", arguments="row")
+            return "\n".join(["row = new(Payload)", self._assignments(cells), call])
         parameters = lazy_signature(self._rpc_method).parameters.values()
         positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
         arguments = cells  # which is faster than names
         if positional != list(self.payload_fields):
             arguments = [f"{name}={cell}" for name, cell in zip(self.payload_fields, cells, strict=True)]
-        return f"record = context.run(rpc_method, {', '.join(arguments)})"
+        return statement.format(function="rpc_method", arguments=", ".join(arguments))
 
     def scope(self) -> dict[str, Any]:
         scope: dict[str, Any] = {"method": self.method, "rpc_method": self._rpc_method}

@@ -31,7 +31,8 @@ If the rows are held by column, `_LOOP_SOURCE` runs this for each:
             pass
 
 `Payload` and `Result` are both `Sale` here. `finish` does the same for each result of a generator. A result that fails
-a check may still be valid, so it is encoded in the ordinary way, which also words any error.
+a check may still be valid, so it is encoded in the ordinary way, which also words any error. If the function's hint is
+an iterator, `finish` makes the call too, because entering the row's context twice would cost a tenth of the loop.
 
 The fields of a pydantic model are read from its `__dict__`, as pydantic reads them. It also writes them
 in that order, so a model is encoded if `model_construct` or an assignment has left them in another.
@@ -79,19 +80,7 @@ def generated(rows, work, invocation, cells, outcomes):
         context = copy_context()
         try:
             is_interruptible = True  # see `signal_guard`
-            {call}
-            outcome = None
-            if type(record) is Result:
-                try:
-                    {load}{extractions}
-                    if {order_check}{checks}:
-                        kept = ({values},)
-                        outcome = FLAT
-                except {missing}:  # a field has been deleted
-                    pass
-            if outcome is None:
-                {release}
-                kept, outcome = context.run(finish, invocation, index, record)
+            {row}
             is_interruptible = False
         except BaseException as error:  # as in `Runner.run_each`
             is_interruptible = False
@@ -105,19 +94,38 @@ def generated(rows, work, invocation, cells, outcomes):
 """
 """The counterpart of `Runner.run_each` for rows, which have no deadline, and are never withdrawn one by one."""
 
+_RETURNING_ROW_SOURCE = """\
+{call}
+outcome = None
+if type(record) is Result:
+    try:
+        {load}{extractions}
+        if {order_check}{checks}:
+            kept = ({values},)
+            outcome = FLAT
+    except {missing}:  # a field has been deleted
+        pass
+if outcome is None:
+    {release}
+    kept, outcome = context.run(finish, invocation, index, record)"""
+
+_YIELDING_ROW_SOURCE = "kept, outcome = context.run(finish, invocation, index, {inputs})"
+
 _FINISH_SOURCE = """
-def generated(invocation, index, value):
+def generated(invocation, index, {inputs}):
+    {call}
     if value is None:
         return (), ()
     if type(value) is not GeneratorType or Result is None:
         return (), result_outcome(invocation, index, encode(value))
-    cells = []
+    cells, count = [], 0
     for record in value:
         try:
-            if type(record) is Result and len(cells) < max_cells and not (limit.is_slice_over and is_cancelled()):
+            if type(record) is Result and count < max_results and not (limit.is_slice_over and is_cancelled()):
                 {load}{extractions}
                 if {order_check}{checks}:
                     cells += ({values},)
+                    count += 1
                     record = state = None  # they may refer to a buffer that the generator is about to close
                     continue
         except {missing}:
@@ -127,10 +135,13 @@ def generated(invocation, index, value):
         record = state = None
         {release}
         return (), result_outcome(invocation, index, results)
-    count = len(cells) // width
     return cells, flat_outcomes[count] if count < len(flat_outcomes) else FLAT * count
 """
 """The template of `finish`, which returns the cells and the outcome for any value that is not one flat result."""
+
+_ROW_INDENTATION = " " * 12
+_CALL_IN_LOOP = "record = context.run({function}, {arguments})"
+_CALL_IN_FINISH = "value = {function}({arguments})"
 
 _DATACLASS_READING: dict[str, Any] = {"load": "", "read": "record.{}", "missing": "AttributeError", "order_check": ""}
 _MODEL_READING: dict[str, Any] = {
@@ -221,14 +232,14 @@ class FlatLoop:
     @cached_property
     def _column_loop(self) -> Callable[..., None]:
         cells = [f"cell_{index}" for index in range(len(self._flat.payload_fields))]
-        return self._generate_loop(", ".join(cells), self._flat.call_source(cells))
+        return self._generate_loop(", ".join(cells), partial(self._flat.call_source, cells))
 
     @cached_property
     def _record_loop(self) -> Callable[..., None]:
-        return self._generate_loop("payload", "record = context.run(call_with, payload)")
+        return self._generate_loop("payload", partial(str.format, function="call_with", arguments="payload"))
 
-    def _generate_loop(self, inputs: str, call: str) -> Callable[..., None]:
-        """`inputs` are the variables for a row, and `call` has the statements that set `record` from them."""
+    def _generate_loop(self, inputs: str, call_source: Callable[[str], str]) -> Callable[..., None]:
+        """`inputs` are the variables for a row. `call_source` is like that of `FlatFunction`."""
         flat = self._flat
         instance = self._instance
         max_bytes = self._outcomes.config.max_payload_bytes
@@ -254,15 +265,20 @@ class FlatLoop:
             "inf": inf,
             "is_cancelled": self._limit.is_cancelled,
             "limit": self._limit,
-            "max_cells": max_results * len(flat.result_fields),
+            "max_results": max_results,
             "now": instance.host.now,
-            "width": len(flat.result_fields),
         }
         reading = _MODEL_READING if flat.result_model else _DATACLASS_READING
         generate: Callable[..., Any] = partial(compile_checks, max_bytes=max_bytes, **reading)
-        scope["finish"] = generate(_FINISH_SOURCE, flat.result_fields, scope)
+        if is_iterator_hint(flat.result_hint):
+            row, finishing = _YIELDING_ROW_SOURCE, {"inputs": inputs, "call": call_source(_CALL_IN_FINISH)}
+        else:
+            row, finishing = _RETURNING_ROW_SOURCE, {"inputs": "value", "call": ""}
+        scope["finish"] = generate(_FINISH_SOURCE, flat.result_fields, scope, **finishing)
+        source = _LOOP_SOURCE.replace("{row}", row.replace("\n", "\n" + _ROW_INDENTATION))
         begin = "" if begins is None else "notify_begin(invocation, index)"
-        return generate(_LOOP_SOURCE, flat.result_fields, scope, inputs=inputs, begin=begin, call=call)  # type: ignore[no-any-return]  # generated
+        call = call_source(_CALL_IN_LOOP)
+        return generate(source, flat.result_fields, scope, inputs=inputs, begin=begin, call=call)  # type: ignore[no-any-return]  # generated
 
 
 def encode_cells(fields: Fields, cells: list[Any], model: type | None) -> list[bytes]:

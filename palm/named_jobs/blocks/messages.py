@@ -38,9 +38,13 @@ class NewBlock(Struct, kw_only=True):
 
 
 class BlockRequest(Struct):
-    """Asks for the next answer about the block that begins with the row `first`. Only the first request has `block`."""
+    """Asks for the next answers about the block that begins with the row `first`. Only the first request has `block`.
+
+    The last answer is the request's result. Only the instance `peer` may send others before it, as `InterimAnswer`s.
+    """
 
     first: int
+    peer: str
     block: NewBlock | None = None
 
 

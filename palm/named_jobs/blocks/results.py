@@ -39,7 +39,7 @@ class ResultBlock(Struct, array_like=True, gc=False):
 
     @property
     def has_results(self) -> bool:
-        return max(self.counts, default=1) > 0
+        return bool(self.names) or max(self.counts, default=1) > 0
 
     def sequences(self) -> Sequence[int]:
         """Return the messages that have succeeded."""

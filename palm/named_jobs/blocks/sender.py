@@ -7,7 +7,7 @@ row by row, which finds a row that crashes its worker.
 from __future__ import annotations
 
 import time
-from collections import Counter, deque
+from collections import deque
 from dataclasses import dataclass, field, fields
 from itertools import compress, count
 from typing import Any, Iterable, Protocol, Sequence
@@ -29,14 +29,11 @@ from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
+from palm.wire.monitoring import InterimAnswer
 
-BLOCKS_PER_WORKER = 8
-"""A worker runs one block while the answers about the others travel."""
-
-REFILL_AT_REQUESTS = 5
-"""The number of unanswered requests at which a busy worker gets its next ones, all together. That costs both sides less
-than one at a time. An answer leads to a request through three of the client's threads, each of which may wait 5 ms for
-the GIL, so the remaining requests keep the worker busy.
+BLOCKS_PER_WORKER = 4
+"""The end of one block leads to the next through three of the client's threads, each of which may wait 5 ms for the
+GIL. The other blocks keep the worker busy meanwhile.
 """
 
 MAX_BLOCKS_PER_WORKER = 16
@@ -88,13 +85,28 @@ class _OpenBlock:
         self._span = range(self.first, inputs.sequences[-1] + 1)
         self._is_open = bytearray(b"\1") * len(self._span)
         if len(inputs.sequences) < len(self._span):
-            self.close(set(self._span).difference(inputs.sequences))
+            self._close(set(self._span).difference(inputs.sequences))
 
     @property
     def is_consecutive(self) -> bool:
         return len(self.inputs.sequences) == len(self._span)
 
-    def close(self, sequences: Iterable[int]) -> None:
+    def accept(self, answer: BlockAnswer) -> bool:
+        """Close the rows of an answer, unless one has ended already, as when the network has repeated the answer."""
+        ended = [results.sequences() for results in answer.results]
+        ended.append([*answer.failed, *answer.unreadable, *answer.returned])
+        if not all(map(self._are_open, ended)):
+            return False
+        for sequences in ended:
+            self._close(sequences)
+        return True
+
+    def _are_open(self, sequences: Sequence[int]) -> bool:
+        if isinstance(sequences, range):
+            return 0 not in self._is_open[sequences.start - self.first : sequences.stop - self.first]
+        return all(self._is_open[sequence - self.first] for sequence in sequences)
+
+    def _close(self, sequences: Iterable[int]) -> None:
         if isinstance(sequences, range):
             self._is_open[sequences.start - self.first : sequences.stop - self.first] = bytes(len(sequences))
         else:
@@ -123,8 +135,6 @@ class BlockSender:
         self._to_continue: deque[_OpenBlock] = deque()
         self._in_flight: dict[int, _OpenBlock] = {}
         """The block of each request, by the request's sequence number."""
-        self._supplied: set[Peer] = set()
-        """The workers that get no request until at most `REFILL_AT_REQUESTS` are unanswered."""
         self._numbers = count()
         self._segment: Segment | None = None
         self._has_given_up = False
@@ -134,7 +144,9 @@ class BlockSender:
             return
         route = (Stage(self._context.route[0].server, SHIPPED),)
         client = self._context.client
-        self._segment = Segment(client, route, self._options, first, self._next_request, sends_records=False)
+        self._segment = Segment(
+            client, route, self._options, first, self._next_request, sends_records=False, on_interim=self._on_interim
+        )
         self._segment.run(self._on_endings, is_first=False)
 
     # -- requests -----------------------------------------------------------------------------------------------------
@@ -143,10 +155,9 @@ class BlockSender:
         while True:
             self._refresh_workers()
             with self._threads.changed:
-                self._threads.wait(lambda: self._next_to_continue() or self._can_begin() or self._has_ended, REFRESH_S)
-                if block := self._next_to_continue():
-                    self._to_continue.remove(block)
-                    is_new = False
+                self._threads.wait(lambda: self._to_continue or self._can_begin() or self._has_ended, REFRESH_S)
+                if self._to_continue:
+                    block, is_new = self._to_continue.popleft(), False
                 elif self._has_ended:
                     self._supply.on_sender_ended()
                     if self._has_given_up and self._segment is not None:
@@ -160,9 +171,7 @@ class BlockSender:
                 number = next(self._numbers)
                 self._in_flight[number] = block
                 self._options.pinned[number] = block.peer
-                if self._count_requests(block.peer) >= BLOCKS_PER_WORKER:
-                    self._supplied.add(block.peer)
-            request = BlockRequest(block.first, self._describe(block) if is_new else None)
+            request = BlockRequest(block.first, block.peer, self._describe(block) if is_new else None)
             numbers = range(number, number + 1)
             ids = NumberedIds(f"{self._context.prefix}block.", numbers)
             return Inputs(numbers, ids, [REQUEST_MARK + msgspec.msgpack.encode(request)])
@@ -171,26 +180,20 @@ class BlockSender:
     def _has_ended(self) -> bool:
         return not self._open and self._supply.has_no_more_blocks
 
-    def _next_to_continue(self) -> _OpenBlock | None:
-        return next((block for block in self._to_continue if block.peer not in self._supplied), None)
-
-    def _count_requests(self, peer: Peer) -> int:
-        """Return the number of a worker's unanswered requests that give it a turn."""
-        return sum(block.peer == peer and not block.is_waiting for block in self._in_flight.values())
-
     def _can_begin(self) -> bool:
-        if self._supplied.issuperset(self._workers):
-            return False
         if self._supply.has_no_more_blocks or not self._supply.wants_blocks(len(self._open)):
             return False
         return bool(self._free_workers())
 
     def _free_workers(self) -> list[Peer]:
         """Return the workers that have room for a block, the idlest first."""
-        held = Counter(block.peer for block in self._open)
-        running = Counter(block.peer for block in self._open if not block.is_waiting)
-        free = [peer for peer in self._workers if running[peer] < BLOCKS_PER_WORKER and peer not in self._supplied]
-        return sorted((peer for peer in free if held[peer] < MAX_BLOCKS_PER_WORKER), key=held.__getitem__)
+        held, running = dict.fromkeys(self._workers, 0), dict.fromkeys(self._workers, 0)
+        for block in self._open:
+            if block.peer in held:
+                held[block.peer] += 1
+                running[block.peer] += not block.is_waiting
+        free = [peer for peer in held if running[peer] < BLOCKS_PER_WORKER and held[peer] < MAX_BLOCKS_PER_WORKER]
+        return sorted(free, key=held.__getitem__)
 
     def _describe(self, block: _OpenBlock) -> NewBlock:
         inputs, context = block.inputs, self._context
@@ -228,7 +231,6 @@ class BlockSender:
             stranded = [*self._in_flight.values(), *self._to_continue]
             self._has_given_up |= bool(self._in_flight)
             self._in_flight.clear()
-            self._supplied.clear()
             self._to_continue.clear()
         for block in stranded:
             self._close(block)
@@ -240,17 +242,21 @@ class BlockSender:
             with self._threads.changed:
                 block = self._in_flight.pop(number, None)
                 del self._options.pinned[number]
-                if block is not None and self._count_requests(block.peer) <= REFILL_AT_REQUESTS:
-                    self._supplied.discard(block.peer)
             if block is not None:
                 # An error is about the request. Single rows meet it again if it concerns them too.
-                self._on_answer(block, _decode_answer(ending) if isinstance(ending, bytes) else BlockAnswer())
+                self._on_last_answer(block, _decode_answer(ending) if isinstance(ending, bytes) else BlockAnswer())
+
+    def _on_interim(self, peer: Peer, interim: InterimAnswer) -> None:
+        """If such an answer is lost or late, its rows are still open when their block ends, and go singly."""
+        answer = _decode_answer(interim.data)
+        with self._threads.changed:  # `_give_up_requests` may return the block's open rows at any time
+            block = self._in_flight.get(interim.index)
+            if block is None or peer != block.peer or not block.accept(answer):
+                return
+        self._on_answer(block, answer)
 
     def _on_answer(self, block: _OpenBlock, answer: BlockAnswer) -> None:
-        for results in answer.results:
-            block.close(results.sequences())
-            self._options.rows.succeeded += results.succeeded
-        block.close([*answer.failed, *answer.unreadable, *answer.returned])
+        self._options.rows.succeeded += sum(results.succeeded for results in answer.results)
         self._options.rows.failed += len(answer.failed)
         self._supply.on_answer(answer)
         if answer.is_slow is not None:
@@ -258,6 +264,10 @@ class BlockSender:
                 self._supply.on_verdict(is_slow=answer.is_slow)
         if answer.returned:
             self._supply.on_returned(block.inputs, sorted(answer.returned))
+
+    def _on_last_answer(self, block: _OpenBlock, answer: BlockAnswer) -> None:
+        if block.accept(answer):
+            self._on_answer(block, answer)
         if not answer.has_more:
             self._close(block)
             return

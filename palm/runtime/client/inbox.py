@@ -1,5 +1,5 @@
 """Sorts the monitoring messages that reach a client: answers to its status queries, requests to cancel a job, and
-notices and file calls for its named jobs.
+notices, file calls and interim answers for its named jobs.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Callable, Iterator
 
 from palm.core.message import Peer
-from palm.wire.monitoring import CancelJob, InstanceReport, LostTypes, decode_monitoring
+from palm.wire.monitoring import CancelJob, InstanceReport, InterimAnswer, LostTypes, decode_monitoring
 from palm.wire.shipping import FileCall
 
 
@@ -25,6 +25,8 @@ class MonitoringInbox:
         """The callback of each running named job, by its prefix. Any thread may change this."""
         self.file_servers: dict[bytes, Callable[[Peer, FileCall], None]] = {}
         """The callback of each shipped split in flight, by its token. Any thread may change this."""
+        self.interim_receivers: dict[int, Callable[[Peer, InterimAnswer], None]] = {}
+        """The callback of each job that carries blocks, by its number. Any thread may change this."""
         self._queries: dict[int, dict[Peer, InstanceReport]] = {}
         self._last_number = 0
 
@@ -38,6 +40,8 @@ class MonitoringInbox:
                 receive(lost)
             case FileCall() as call if serve := self.file_servers.get(call.token):
                 serve(peer, call)
+            case InterimAnswer() as answer if receive_interim := self.interim_receivers.get(answer.number):
+                receive_interim(peer, answer)
 
     @contextmanager
     def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:

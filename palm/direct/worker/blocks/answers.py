@@ -108,9 +108,9 @@ class AnswerEncoder:
             names, data = list(self._fields), encode_fields(with_model_spelling(self._model, cells), len(self._fields))
         else:
             outcomes = self._encoded(outcomes, cells, payloads)
-            names, data = [], msgspec.msgpack.encode(results_in(outcomes))
+            classes, names, data = classes_of(outcomes), [], msgspec.msgpack.encode(results_in(outcomes))
         count = sequences[-1] + 1 - sequences[0]
-        answer.results = [ResultBlock(sequences[0], count, _counts_of(sequences, outcomes), names, data)]
+        answer.results = [ResultBlock(sequences[0], count, _counts_of(sequences, outcomes, classes), names, data)]
         return size_bytes + len(data)
 
     def _encoded(self, outcomes: list[Any], cells: list[Any], payloads: Sequence[bytes]) -> list[Any]:
@@ -123,17 +123,17 @@ class AnswerEncoder:
         return outcomes
 
 
-def _counts_of(sequences: Sequence[int], outcomes: list[Any]) -> list[int]:
-    """Return `ResultBlock.counts` for rows that have succeeded."""
+def _counts_of(sequences: Sequence[int], outcomes: list[Any], classes: set[type]) -> list[int]:
+    """Return `ResultBlock.counts` for rows that have succeeded. `classes` are those of their outcomes."""
     span = range(sequences[0], sequences[-1] + 1)
-    classes = classes_of(outcomes)
-    if len(span) == len(sequences) and (classes == {bytes} or outcomes.count(FLAT) == len(outcomes)):
+    is_whole = len(span) == len(sequences)
+    if is_whole and (classes == {bytes} or outcomes[0] == FLAT and outcomes.count(FLAT) == len(outcomes)):
         return []
     if bytes in classes:
         counts = [1 if type(outcome) is bytes else len(outcome) for outcome in outcomes]
     else:
         counts = list(map(len, outcomes))
-    if len(span) == len(sequences):
+    if is_whole:
         return counts
     by_sequence = dict(zip(sequences, counts, strict=True))
     return [by_sequence.get(sequence, NO_OUTCOME) for sequence in span]

@@ -1,4 +1,4 @@
-"""Calls the function for the rows of one block, in the loop of a flat function or through the scheduler.
+"""Calls the function for the rows of one block, in the loop of a plain function or through the scheduler.
 
 Everything here runs on the event loop, except for the work that it gives to the executor.
 """
@@ -29,7 +29,7 @@ PORTION_ROWS = 512
 
 @dataclass(slots=True)
 class _Loop:
-    """A flat function's way through the rest of a piece. It adds to `outcomes` and `cells` on the functions' thread."""
+    """A loop's way through the rest of a piece. It adds to `outcomes` and `cells` on the functions' thread."""
 
     start: int
     invoke: Invoke
@@ -38,6 +38,7 @@ class _Loop:
     cells: list[Any] = field(default_factory=list)
     taken_outcomes: int = 0
     taken_cells: int = 0
+    began_at: int = 0
     uncounted_ns: int = 0
     is_running: bool = False
 
@@ -171,21 +172,22 @@ class BlockCalls:
             outcomes, cells = last.outcomes + outcomes, last.cells + cells
         self.ended.append(EndedRows(sequences, payloads, outcomes, cells))
 
-    # -- the loop of a flat function ----------------------------------------------------------------------------------
+    # -- the loop of a plain function ---------------------------------------------------------------------------------
 
     @property
     def can_loop(self) -> bool:
         """Whether the next rows may skip the scheduler."""
         flat = self._job.flat
-        if flat is None or self._header.effective_priority != 0:
+        if self._job.loop is None or self._header.effective_priority != 0:
             return False
-        return not flat.is_traced or flat.are_plain(self._rows.payloads)  # a timeline shows other rows as JSON
+        # A timeline shows other rows as JSON.
+        return flat is None or not flat.is_traced or flat.are_plain(self._rows.payloads)
 
     def run_slice(self, duration_ns: int, on_end: Callable[[int], None]) -> None:
         """Run the next rows on the functions' thread. `on_end` gets the time since the first call began."""
         instance, job = self._instance, self._job
         if self._loop is None:
-            batch = self._rows.batch(self._header, range(self._next, self._stop), as_json=False)
+            batch = self._rows.batch(self._header, range(self._next, self._stop), as_json=job.flat is None)
             self._loop = _Loop(self._next, Invoke(next_invoke_id(self._worker.numbers), batch, None))
         loop, stats = self._loop, instance.invoker.stats_of[job.function]
         # The simulator gives each item of an executor the time of one message, so a slice has one row there.
@@ -194,25 +196,26 @@ class BlockCalls:
         loop.is_running = True
         stats.in_flight += 1
 
-        def end(began: list[int]) -> None:
+        def end(_: list[Any]) -> None:
             loop.is_running = False
             stats.in_flight -= 1
-            took_ns = instance.host.now() - began[0]
+            took_ns = instance.host.now() - loop.began_at
             loop.uncounted_ns += took_ns
             on_end(took_ns)
 
         instance.invoker.executor.execute(job.function, partial(self._run_slice, loop), [duration_ns], end)
 
-    def _run_slice(self, loop: _Loop, duration_ns: int) -> int:
+    def _run_slice(self, loop: _Loop, duration_ns: int) -> Any:
+        """Return the last outcome, with which the executor ends a child that the function has forked."""
         job = self._job
         if loop.run_slice is None:
-            assert job.loop is not None, "the function is flat"
+            assert job.loop is not None, "the function is plain"
             invocation = BypassInvocation(loop.invoke, self._instance.invoker.outcomes, self._status.is_cancelled)
             _, loop.run_slice = job.loop.start(loop.invoke.batch.payloads, invocation, loop.cells)  # type: ignore[arg-type]  # none has failed
-        began = self._instance.host.now()
-        job.slice_ends_at = began + duration_ns
+        loop.began_at = self._instance.host.now()
+        job.slice_ends_at = loop.began_at + duration_ns
         loop.run_slice(loop.outcomes)
-        return began
+        return loop.outcomes[-1]
 
     def _collect_from_loop(self, loop: _Loop) -> int:
         outcomes = loop.outcomes[loop.taken_outcomes :]

@@ -10,7 +10,9 @@ import msgspec
 from palm.core.message import Header
 from palm.core.route import Stage
 from palm.direct.worker.blocks.answers import AnswerEncoder
+from palm.direct.worker.blocks.plain_loop import PlainLoop
 from palm.direct.worker.flat_rows import FlatLoop
+from palm.direct.worker.forked_slices import stop_in_children
 from palm.direct.worker.worker import Worker
 from palm.named_jobs.blocks.messages import NewBlock
 from palm.named_jobs.job_types import JobTypes
@@ -18,7 +20,7 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.queues.retries import Retries
 
 TURN_NS = 9_000_000
-"""How long the calls of a turn last. With the encoding of their results, an answer takes about 10 ms."""
+"""How long a turn parses and runs rows. With the encoding of the results, an answer takes about 10 ms."""
 
 MAX_ROW_NS = 20_000
 """The time that a row of a block may take. No request to a service is this quick, so a crash repeats few of those."""
@@ -58,7 +60,7 @@ class BlockJob:
     """Implements `SliceLimit` for the block whose turn it is.
 
     Attributes:
-        loop: The loop of calls if the function is flat. Other functions run through the scheduler.
+        loop: The loop of calls if the function is plain. Other functions run through the scheduler.
         retries: Decides about the rows that have raised in that loop.
     """
 
@@ -67,13 +69,18 @@ class BlockJob:
         self.function = name
         self.is_slice_over = False
         self.slice_ends_at = inf
+        stop_in_children(self)
         self.is_block_closed: Callable[[], bool] = lambda: False
         self.types = JobTypes((Stage(instance.name, name),), lambda stage: worker.columns[stage.function])
         self.types.source, self.types.marked = msgspec.json.decode(first_block.types)
         self.types.fetch_result()
         self._capacity = instance.capacities[name]
         self.flat = worker.flat_function(name, with_models=True, with_retries=True) if self._capacity.is_plain else None
-        self.loop = None if self.flat is None else FlatLoop(instance, name, self.flat, self)
+        self.loop: FlatLoop | PlainLoop | None = None
+        if self.flat is not None:
+            self.loop = FlatLoop(instance, name, self.flat, self)
+        elif PlainLoop.can_run(instance, name):
+            self.loop = PlainLoop(instance, name, self)
         self.retries = Retries(
             instance.host, name, options_of(instance.functions[name]), instance.invoker.stats_of[name]
         )

@@ -1,8 +1,8 @@
 """Keeps the blocks of ordinary jobs in a server's process, and lets them take turns.
 
-Each request gives its block one *turn*: its next rows are parsed and run for `TURN_NS`, and their outcomes are the
-answer. No row starts without a request, which bounds the calls that a crash repeats. One block has its turn at a time,
-so another message waits for at most one.
+In a *turn*, a block's next rows are parsed and run for `TURN_NS`, and their outcomes are sent as an answer. A request
+gives its block a few turns, and no row starts without one, which bounds the calls that a lost client repeats. One block
+has its turn at a time, so another message waits for at most one.
 
 Everything here runs on the event loop, except for the work that it gives to the executor.
 """
@@ -27,9 +27,16 @@ from palm.errors import format_exception_line
 from palm.named_jobs.blocks.messages import REQUEST_MARK, BlockAnswer, BlockRequest, NewBlock
 from palm.ports.host import Timer
 from palm.runtime.user_code.queues.invocation import Invocation
+from palm.wire.monitoring import InterimAnswer, encode_large_message
+
+TURNS_PER_REQUEST = 8
+"""Enough for most blocks. A request costs the client and the worker about a fifth of a turn."""
+
+MAX_INTERIM_BYTES = 1 << 20
+"""A larger answer ends its request, so that a client which is behind receives only a few."""
 
 CONTENDED_SLICE_NS = 1_000_000
-"""How long a flat function keeps its thread if other messages need it too."""
+"""How long a loop of calls keeps its thread if other messages need it too."""
 
 OVERDUE_NS = 500_000_000
 """How long a request waits for a slow row, or for its turn. Its block then returns the rows that have not started."""
@@ -72,17 +79,25 @@ class BlockQueue:
         if block is None or block.message is not None:
             self.send(message, BlockAnswer())
         else:
-            block.on_request(message)
+            is_expected = request.peer == self.worker.instance.host.transport.peer
+            block.on_request(message, TURNS_PER_REQUEST if is_expected else 1)
 
     def close_cancelled(self) -> None:
         for block in list(self.blocks.values()):
             if block.message is not None and block.message.is_cancelled(0):
                 block.close()
 
-    def send(self, message: Invocation, answer: BlockAnswer) -> None:
-        answer.peer = self.worker.instance.host.transport.peer
-        self._answers.append((message, msgspec.msgpack.encode(answer)))
+    def send(self, message: Invocation, answer: BlockAnswer, *, may_be_interim: bool = False) -> bool:
+        """Return whether the answer ends its request."""
+        transport, batch = self.worker.instance.host.transport, message.effect.batch
+        answer.peer = transport.peer
+        data, job = msgspec.msgpack.encode(answer), batch.header.job
+        if may_be_interim and len(data) <= MAX_INTERIM_BYTES:
+            transport.send(job.client, encode_large_message(InterimAnswer(job.number, batch.sequences[0], data)))
+            return False
+        self._answers.append((message, data))
         self._proceed_soon()
+        return True
 
     def after_execution(self, callback: Callable[[Any], None], value: Any) -> None:
         """Handle the end of the executor's work, and proceed at once, which spares two switches of threads."""
@@ -138,7 +153,7 @@ class BlockQueue:
 
 @dataclass(slots=True)
 class _Turn:
-    """A turn in the loop of a flat function, with the rows that have been collected, and the time of all its calls."""
+    """A turn, with the rows that have been collected, and the time of its calls, if they run in a loop."""
 
     ends_at: int
     rows: int = 0
@@ -149,7 +164,7 @@ class _Block:
     """One block, from its first request to its last answer.
 
     Attributes:
-        message: The request that has not been answered, if any.
+        message: The request that has not ended, if any.
     """
 
     def __init__(self, queue: BlockQueue, key: tuple[JobId, int], header: Header, content: NewBlock) -> None:
@@ -164,6 +179,7 @@ class _Block:
         self._calls: BlockCalls | None = None
         """None until the first piece has been parsed."""
         self._unreadable: dict[int, str] = {}
+        self._turns_left = 0
         self._timer: Timer | None = None
         self._last_portion_timer: Timer | None = None
         self._is_executing = False
@@ -171,10 +187,14 @@ class _Block:
         self._stats_before: tuple[int, int] | None = None
         """The function's count and run time when a turn in the scheduler began, until it ends."""
 
-    def on_request(self, message: Invocation) -> None:
-        self.message = message
+    @property
+    def _needs_turn(self) -> bool:
         calls = self._calls
-        if calls is None or calls.has_unstarted and not calls.ended and not self._is_executing:
+        return calls is None or calls.has_unstarted and not calls.ended and not self._is_executing
+
+    def on_request(self, message: Invocation, turns: int) -> None:
+        self.message, self._turns_left = message, turns
+        if self._needs_turn:
             self._set_timer(OVERDUE_NS, partial(self._give_up, is_slow=True))
             self._queue.wait_for_turn(self)
         else:
@@ -196,21 +216,25 @@ class _Block:
     # -- a turn -------------------------------------------------------------------------------------------------------
 
     def begin_turn(self) -> None:
+        self._start_rows(_Turn(self._host.now() + TURN_NS))
+
+    def _start_rows(self, turn: _Turn) -> None:
+        """At least one row starts, even if parsing has used up the turn."""
         calls = self._calls
         if not self._instance.can_run(self._content.function):
             self._give_up(is_slow=None)
         elif calls is None:
-            self._execute(self._parse, self._on_parsed)
+            self._execute(self._parse, partial(self._on_parsed, turn))
         elif not calls.has_unstarted:  # no row is readable
             self._answer()
         elif not calls.has_parsed_rows:
-            self._parse_next_piece(calls, self.begin_turn)
+            self._parse_next_piece(calls, partial(self._start_rows, turn))
         elif calls.can_loop:
-            self._run_slice(calls, _Turn(self._host.now() + TURN_NS))
+            self._run_slice(calls, turn)
         else:
             stats = self._instance.invoker.stats_of[self._job.function]
             self._stats_before = stats.count, stats.run_time_ns
-            self._set_timer(TURN_NS, self._end_scheduled_turn)
+            self._set_timer(max(0, turn.ends_at - self._host.now()), self._end_scheduled_turn)
             self._feed_scheduler(calls)
 
     def _parse(self) -> tuple[BlockJob, BlockRows, list[Piece]]:
@@ -219,11 +243,11 @@ class _Block:
         piece, *others = whole.divide() if job.loop else [whole]
         return job, BlockRows(piece), others
 
-    def _on_parsed(self, parsed: tuple[BlockJob, BlockRows, list[Piece]]) -> None:
+    def _on_parsed(self, turn: _Turn, parsed: tuple[BlockJob, BlockRows, list[Piece]]) -> None:
         self._job, rows, unparsed = parsed
         self._unreadable = rows.unreadable
         self._calls = BlockCalls(self._queue.worker, self._job, self._header, rows, unparsed, self._on_finished)
-        self.begin_turn()
+        self._start_rows(turn)
 
     def _parse_next_piece(self, calls: BlockCalls, then: Callable[[], None]) -> None:
         def on_parsed(rows: BlockRows) -> None:
@@ -234,19 +258,15 @@ class _Block:
         self._execute(partial(BlockRows, calls.next_piece), on_parsed)
 
     def _continue_turn(self, calls: BlockCalls, turn: _Turn) -> None:
-        left_ns = turn.ends_at - self._host.now()
-        if left_ns > 0 and calls.has_parsed_rows and calls.can_loop:
+        has_time = self._host.now() < turn.ends_at
+        if has_time and calls.has_parsed_rows and calls.can_loop:
             self._run_slice(calls, turn)
             return
         turn.rows += calls.collect()
-        if left_ns > 0 and calls.has_unstarted and not calls.has_parsed_rows:
-            self._parse_next_piece(calls, partial(self._resume_turn, calls, turn, left_ns))
+        if has_time and calls.has_unstarted and not calls.has_parsed_rows:
+            self._parse_next_piece(calls, partial(self._continue_turn, calls, turn))
         else:
             self._answer(self._job.judge_turn(turn.rows, turn.took_ns))
-
-    def _resume_turn(self, calls: BlockCalls, turn: _Turn, left_ns: int) -> None:
-        turn.ends_at = self._host.now() + left_ns  # parsing is not part of a turn
-        self._continue_turn(calls, turn)
 
     def _run_slice(self, calls: BlockCalls, turn: _Turn) -> None:
         duration_ns = turn.ends_at - self._host.now()
@@ -324,8 +344,13 @@ class _Block:
             answer.returned, calls.returned = answer.returned + calls.returned, []
             answer.has_more = calls.has_unstarted or calls.has_news or calls.is_running
             answer.is_waiting = not calls.has_unstarted
+        self._turns_left -= 1
+        can_continue = answer.has_more and self._turns_left > 0 and self._needs_turn
+        if not self._queue.send(message, answer, may_be_interim=can_continue):
+            self._end_turn()
+            self.on_request(message, self._turns_left)
+            return
         self.message = None
-        self._queue.send(message, answer)
         if answer.has_more:
             self._set_timer(KEEP_NS, self.close)
             self._end_turn()
