@@ -150,6 +150,16 @@ def test_only_numbers_that_rarely_repeat_lose_their_dictionary() -> None:
     assert [group.column(index).has_dictionary_page for index in range(6)] == [False] * 3 + [True] * 3
 
 
+@pytest.mark.parametrize("results_per_input", [2, 5, 8, 1000, 20_000])
+def test_numbers_in_runs_keep_their_dictionary_only_if_the_runs_are_long(results_per_input) -> None:
+    ids = [number // results_per_input for number in range(20_000)]
+    table = pa.table({"id": ids, "score": [Random(id).random() for id in ids]})
+    write_tables(file := io.BytesIO(), table.schema, [table])
+    group = pq.ParquetFile(file).metadata.row_group(0)
+    assert [group.column(index).has_dictionary_page for index in range(2)] == [results_per_input >= 8] * 2
+    assert pq.read_table(file) == table
+
+
 @pytest.mark.parametrize("arrow_type", [pa.int32(), pa.uint64(), pa.timestamp("ns", "UTC")], ids=str)
 @pytest.mark.parametrize(("starts", "has_dictionary"), [((0, 100, 200), False), ((0, 100, 100), True)])
 def test_only_ascending_ids_lose_their_dictionary(arrow_type, starts, has_dictionary) -> None:

@@ -17,6 +17,8 @@ _FEW_VALUES = 16
 _SAMPLE_VALUES = 4096
 _MAX_DISTINCT_SHARE = 0.98
 """A sample has more distinct values if the column has over 100,000, which is about the most that a dictionary holds."""
+_MIN_RUN_VALUES = 8
+"""Parquet shortens a run of equal dictionary indexes only if it has this length."""
 _PAGE_BYTES = 1 << 18
 """A page of this size stays in the processor's cache while it is compressed."""
 
@@ -54,16 +56,28 @@ def _leaves(path: str, values: Any, is_item: bool) -> Iterator[tuple[str, Any, b
 
 
 def _may_repeat(values: Any) -> bool:
-    """Whether a dictionary may make the file smaller. It does unless nearly all values differ."""
+    """Whether a dictionary may make the file smaller. It does unless nearly all values differ, apart from short runs,
+    such as those that the results of one input have.
+    """
     if types.is_float32(values.type) or types.is_float64(values.type) or types.is_decimal128(values.type):
         sample = values.slice(0, _SAMPLE_VALUES)
-        return len(sample.unique()) <= _MAX_DISTINCT_SHARE * len(sample)
+        runs = _count_runs(sample)
+        return len(sample.unique()) <= _MAX_DISTINCT_SHARE * runs or _are_long(runs, sample)
     if (types.is_integer(values.type) or types.is_timestamp(values.type)) and len(values) > 1:
         # The first few values settle most columns.
         may_be_ids = values.null_count == 0 and _is_ascending(values[:_FEW_VALUES])
-        return not (may_be_ids and _is_ascending(values))
+        return not (may_be_ids and _is_ascending(values) and not _are_long(_count_runs(values), values))
     return True
 
 
 def _is_ascending(values: Any) -> bool:
-    return bool(pyarrow.compute.all(pyarrow.compute.less(values[:-1], values[1:])).as_py())
+    return bool(pyarrow.compute.all(pyarrow.compute.less_equal(values[:-1], values[1:])).as_py())
+
+
+def _are_long(runs: int, values: Any) -> bool:
+    return runs * _MIN_RUN_VALUES <= len(values)
+
+
+def _count_runs(values: Any) -> int:
+    changes = pyarrow.compute.not_equal(values[:-1], values[1:]).fill_null(True)
+    return 1 + int(pyarrow.compute.sum(changes).as_py() or 0)
