@@ -103,6 +103,14 @@ class Metadata(NamedTuple):
         """
         return self.id if self.id_offset is None else f"{self.id}{sequence + self.id_offset}"
 
+    def index_in_job(self, sequence: int) -> int:
+        """Return the index of the message with this sequence number. A named job spreads its inputs over several
+        ordinary jobs, so only its numbered IDs, which begin with `origin`, have its own indexes.
+        """
+        id = self.id_of(sequence)
+        is_numbered = self.origin and id.startswith(self.origin) and id[len(self.origin) :].isdecimal()
+        return int(id[len(self.origin) :]) if is_numbered else sequence
+
 
 _EMPTY = Metadata({}, b"", "", None)
 

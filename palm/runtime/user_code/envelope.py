@@ -326,7 +326,7 @@ class Envelope:
         """
         if event_id := self._work.event_id:
             return event_id
-        sequence, part, metadata = self.sequence, self.part, metadata_of(self._work.batch, self._index)
+        sequence, part, metadata = self._batch_sequence, self.part, metadata_of(self._work.batch, self._index)
         message_id = metadata.id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
         if metadata.part is not None:
             # A task's dispatcher has appended this position to the id, and `part` has it too. Released dispatchers and
@@ -346,7 +346,7 @@ class Envelope:
         """
         if self._work.stream_request is not None:
             return self._work.stream_request.record_of(self._work.event_index)
-        return decode_record(metadata_of(self._work.batch, self._index).record, self.sequence)
+        return decode_record(metadata_of(self._work.batch, self._index).record, self._batch_sequence)
 
     @property
     def caller(self) -> str:
@@ -368,6 +368,10 @@ class Envelope:
     @property
     def sequence(self) -> int:
         """The message's index in its job, starting at 0."""
+        return metadata_of(self._work.batch, self._index).index_in_job(self._batch_sequence)
+
+    @property
+    def _batch_sequence(self) -> int:
         return int(self._work.batch.sequences[self._index])
 
     @property
