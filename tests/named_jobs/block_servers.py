@@ -111,6 +111,15 @@ class Hotel(palm.RegisteredServer):
         self._misbehave(stay.nights)
         return {"id": stay.id, "origin": self._origin()}
 
+    @palm.function(retries=1, backoff=10)
+    def retried_later(self, stay: Stay) -> Bill | None:
+        return self._bill(stay)
+
+    def until_cancelled(self, stay: PlainStay) -> PlainStay:
+        while stay.nights == SLOW and not self.message.cancelled:
+            time.sleep(0.05)
+        return stay
+
     @with_guest
     def decorated(self, stay: Stay) -> Iterator[PlainStay]:
         yield PlainStay(stay.id, GUEST.get(), stay.nights)

@@ -11,7 +11,7 @@ import statistics
 import time
 import weakref
 from collections import Counter
-from itertools import chain, pairwise
+from itertools import chain, count, pairwise
 
 import pyarrow.parquet
 import pytest
@@ -24,6 +24,7 @@ from palm.errors import DeadLettered
 from palm.named_jobs import outbox
 from palm.named_jobs.blocks import dispatcher, sender, trials
 from palm.named_jobs.blocks.raw_rows import RawRows
+from palm.named_jobs.interim_answers import InterimQueue
 from palm.named_jobs.job_types import JobTypes
 from palm.runtime.client.observer import observe
 from palm.testing import Simulation
@@ -391,6 +392,57 @@ def test_worker_that_is_cut_off_runs_only_the_turns_that_were_requested(sim, in_
     assert turn_rows < sim.count("handling") - 8000 <= sender.BLOCKS_PER_WORKER * 2 * (turn_rows + 1)
 
 
+@pytest.mark.parametrize("lost", [{0}, {3, 4, 5}, set(range(4, 40, 9))], ids=str)
+def test_lost_interim_answers_repeat_no_call(sim, in_blocks, monkeypatch, lost):
+    numbers, add = count(), InterimQueue._add
+    monkeypatch.setattr(InterimQueue, "_add", lambda *arguments: next(numbers) in lost or add(*arguments))
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+
+    run = sim.client().run("job", write_stays(sim, 16_000), "hotel.plain")
+
+    assert run.ledger.delivered == sim.count("handling") == 16_000 and next(numbers) > min(lost)
+
+
+@pytest.mark.parametrize("function", ["record", "untyped"])
+@pytest.mark.usefixtures("in_pieces")
+def test_drain_waits_for_a_slow_row(sim, in_blocks, function):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    supervise(sim, "hotel", 1)
+    running = start(sim, write_stays(sim, 8000, lambda id: SLOW if id == 5100 else 2), f"hotel.{function}")
+
+    sim.run(0.3)
+    sim.drain("hotel[0]")
+    sim.run(50)
+
+    assert running.result().ledger.delivered == sim.count("handling") == 8000 and 5100 in in_blocks
+
+
+@pytest.mark.parametrize("after_s", [0.3, 0.7, 1.2, 4])
+@pytest.mark.usefixtures("in_pieces")
+def test_cancellation_reaches_a_slow_row(sim, in_blocks, after_s):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    caller = sim.client()
+    running = start(sim, write_stays(sim, 8000, lambda id: SLOW if id == 5100 else 2), "hotel.until_cancelled")
+
+    sim.run(after_s)
+    running.get_loop().call_soon(running.cancel)
+    began = sim.now
+    caller.call("hotel.ping", b"")
+
+    assert sim.now - began < 1 and len(in_blocks) > 1000
+
+
+@pytest.mark.usefixtures("in_pieces")
+def test_row_that_waits_for_a_retry_holds_up_no_other_block(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    source = write_stays(sim, 9000, lambda id: FLAKY if id % 2000 == 1999 else 2)
+
+    start(sim, source, "hotel.retried_later")
+    sim.run(3)
+
+    assert sim.client().named_jobs.info("job").ledger.delivered == 9000 - 4 and 8999 in in_blocks
+
+
 @pytest.mark.parametrize("function", ["record", "untyped", "coroutine"])
 def test_block_needs_one_request_for_several_answers(sim, in_blocks, monkeypatch, function):
     requests, on_request = [], queue.BlockQueue.on_request
@@ -516,6 +568,17 @@ def test_job_number_and_sequence_identify_a_message_among_those_of_its_client(si
 
     assert len(set(map(tuple, seen))) == 2 * ROWS and len(in_blocks) > ROWS / 2
     assert len({job for job, _ in seen}) <= 6
+
+
+@pytest.mark.usefixtures("in_pieces")
+def test_sequence_of_a_message_is_that_of_its_outcome(sim, in_blocks):
+    sim.serve(Hotel, name="hotel", instances=2, service_s=QUICK_S)
+    sim.when("handling", sim.crash, nth=2500)  # its rows go singly, with gaps between them
+
+    outcomes = sim.client().run("job", write_stays(sim, 6000), "hotel.job_of").outcomes()
+
+    assert [int(one.results[0].split()[1]) for one in outcomes] == list(range(6000))
+    assert 1000 < len(in_blocks) < 5500
 
 
 def test_large_results_are_divided_among_answers_without_repeating_a_call(sim, in_blocks, monkeypatch):

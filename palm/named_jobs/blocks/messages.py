@@ -41,11 +41,13 @@ class BlockRequest(Struct):
     """Asks for the next answers about the block that begins with the row `first`. Only the first request has `block`.
 
     The last answer is the request's result. Only the instance `peer` may send others before it, as `InterimAnswer`s.
+    It first repeats those of the earlier request with the index `incomplete`, if that is given.
     """
 
     first: int
     peer: str
     block: NewBlock | None = None
+    incomplete: int | None = None
 
 
 class BlockAnswer(Struct, kw_only=True):
@@ -59,6 +61,7 @@ class BlockAnswer(Struct, kw_only=True):
         has_more: Whether the worker keeps the block. If not, it returns all rows that have not ended.
         is_waiting: Whether all rows that are left have started, as when they wait for a retry.
         is_slow: Whether the job should go row by row, or None if this answer does not show it.
+        interims: In a request's last answer, how many interim answers the worker could repeat.
     """
 
     peer: str = ""
@@ -70,6 +73,7 @@ class BlockAnswer(Struct, kw_only=True):
     has_more: bool = False
     is_waiting: bool = False
     is_slow: bool | None = None
+    interims: int = 0
 
 
 def result_columns_of(types: JobTypes) -> bytes:

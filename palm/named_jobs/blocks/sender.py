@@ -75,12 +75,19 @@ def takes_blocks(instance: Instance) -> bool:
 
 
 class _OpenBlock:
-    """A block in which some rows have not ended."""
+    """A block in which some rows have not ended.
+
+    Attributes:
+        interims: The number of interim answers that have arrived for its current request.
+        incomplete: The index of its last request, if some of those answers have not arrived.
+    """
 
     def __init__(self, inputs: Inputs, peer: Peer) -> None:
         self.inputs = inputs
         self.peer = peer
         self.is_waiting = False
+        self.interims = 0
+        self.incomplete: int | None = None
         self.first = inputs.sequences[0]
         self._span = range(self.first, inputs.sequences[-1] + 1)
         self._is_open = bytearray(b"\1") * len(self._span)
@@ -92,7 +99,7 @@ class _OpenBlock:
         return len(self.inputs.sequences) == len(self._span)
 
     def accept(self, answer: BlockAnswer) -> bool:
-        """Close the rows of an answer, unless one has ended already, as when the network has repeated the answer."""
+        """Close the rows of an answer, unless one has ended already, as when the answer is repeated."""
         ended = [results.sequences() for results in answer.results]
         ended.append([*answer.failed, *answer.unreadable, *answer.returned])
         if not all(map(self._are_open, ended)):
@@ -171,7 +178,7 @@ class BlockSender:
                 number = next(self._numbers)
                 self._in_flight[number] = block
                 self._options.pinned[number] = block.peer
-            request = BlockRequest(block.first, block.peer, self._describe(block) if is_new else None)
+            request = BlockRequest(block.first, block.peer, self._describe(block) if is_new else None, block.incomplete)
             numbers = range(number, number + 1)
             ids = NumberedIds(f"{self._context.prefix}block.", numbers)
             return Inputs(numbers, ids, [REQUEST_MARK + msgspec.msgpack.encode(request)])
@@ -244,15 +251,23 @@ class BlockSender:
                 del self._options.pinned[number]
             if block is not None:
                 # An error is about the request. Single rows meet it again if it concerns them too.
-                self._on_last_answer(block, _decode_answer(ending) if isinstance(ending, bytes) else BlockAnswer())
+                answer = _decode_answer(ending) if isinstance(ending, bytes) else BlockAnswer()
+                block.incomplete, block.interims = number if block.interims < answer.interims else None, 0
+                self._on_last_answer(block, answer)
 
     def _on_interim(self, peer: Peer, interim: InterimAnswer) -> None:
-        """If such an answer is lost or late, its rows are still open when their block ends, and go singly."""
+        """A lost one is requested once more. If that fails, its rows are open when their block ends, and go singly."""
         answer = _decode_answer(interim.data)
         with self._threads.changed:  # `_give_up_requests` may return the block's open rows at any time
             block = self._in_flight.get(interim.index)
-            if block is None or peer != block.peer or not block.accept(answer):
+            if block is None or peer != block.peer:
                 return
+            block.interims += 1
+            if not block.accept(answer):
+                return
+            if answer.is_waiting and not block.is_waiting:
+                block.is_waiting = True
+                self._threads.changed.notify_all()
         self._on_answer(block, answer)
 
     def _on_answer(self, block: _OpenBlock, answer: BlockAnswer) -> None:
@@ -268,7 +283,7 @@ class BlockSender:
     def _on_last_answer(self, block: _OpenBlock, answer: BlockAnswer) -> None:
         if block.accept(answer):
             self._on_answer(block, answer)
-        if not answer.has_more:
+        if not answer.has_more and block.incomplete is None:
             self._close(block)
             return
         with self._threads.changed:

@@ -2,7 +2,8 @@
 
 In a *turn*, a block's next rows are parsed and run for `TURN_NS`, and their outcomes are sent as an answer. A request
 gives its block a few turns, and no row starts without one, which bounds the calls that a lost client repeats. One block
-has its turn at a time, so another message waits for at most one.
+has its turn at a time, so another message waits for at most one. A request stays open while rows of its block are
+running, so that a drain waits for them, and a cancellation reaches them.
 
 Everything here runs on the event loop, except for the work that it gives to the executor.
 """
@@ -21,6 +22,7 @@ from palm.core.text.names import SHIPPED
 from palm.direct.worker.blocks.calls import PORTION_ROWS, BlockCalls
 from palm.direct.worker.blocks.job import TURN_NS, BlockJob, can_run_blocks
 from palm.direct.worker.blocks.rows import BlockRows, Piece
+from palm.direct.worker.blocks.sent_answers import RequestId, SentAnswers
 from palm.direct.worker.row_messages import local_header
 from palm.direct.worker.worker import REMEMBERED_RUNS, Worker
 from palm.errors import format_exception_line
@@ -57,6 +59,7 @@ class BlockQueue:
         self._waiting: deque[_Block] = deque()
         self._has_turn: _Block | None = None
         self._answers: deque[tuple[Invocation, bytes]] = deque()
+        self._sent = SentAnswers(worker.instance.host)
         self._will_proceed = False
 
     def on_request(self, message: Invocation, payload: bytes) -> None:
@@ -66,6 +69,10 @@ class BlockQueue:
         except msgspec.DecodeError:
             self.send(message, BlockAnswer(is_slow=True))
             return
+        is_expected = request.peer == self.worker.instance.host.transport.peer
+        if is_expected and request.incomplete is not None:
+            for answer in self._sent.of((batch.header.job, request.incomplete)):
+                self._send_interim(_id_of(message), answer)
         key = batch.header.job, request.first
         block = self.blocks.get(key)
         # The rows of a lost request go singly. They may have run elsewhere, and one of them may crash its worker.
@@ -79,8 +86,7 @@ class BlockQueue:
         if block is None or block.message is not None:
             self.send(message, BlockAnswer())
         else:
-            is_expected = request.peer == self.worker.instance.host.transport.peer
-            block.on_request(message, TURNS_PER_REQUEST if is_expected else 1)
+            block.on_request(message, takes_interims=is_expected)
 
     def close_cancelled(self) -> None:
         for block in list(self.blocks.values()):
@@ -89,15 +95,22 @@ class BlockQueue:
 
     def send(self, message: Invocation, answer: BlockAnswer, *, may_be_interim: bool = False) -> bool:
         """Return whether the answer ends its request."""
-        transport, batch = self.worker.instance.host.transport, message.effect.batch
-        answer.peer = transport.peer
-        data, job = msgspec.msgpack.encode(answer), batch.header.job
+        request = _id_of(message)
+        answer.peer, answer.interims = self.worker.instance.host.transport.peer, len(self._sent.of(request))
+        data = msgspec.msgpack.encode(answer)
         if may_be_interim and len(data) <= MAX_INTERIM_BYTES:
-            transport.send(job.client, encode_large_message(InterimAnswer(job.number, batch.sequences[0], data)))
+            self._sent.add(request, data)
+            self._send_interim(request, data)
             return False
         self._answers.append((message, data))
         self._proceed_soon()
         return True
+
+    def _send_interim(self, request: RequestId, answer: bytes) -> None:
+        job, index = request
+        self.worker.instance.host.transport.send(
+            job.client, encode_large_message(InterimAnswer(job.number, index, answer))
+        )
 
     def after_execution(self, callback: Callable[[Any], None], value: Any) -> None:
         """Handle the end of the executor's work, and proceed at once, which spares two switches of threads."""
@@ -151,6 +164,10 @@ class BlockQueue:
             self._has_turn.begin_turn()
 
 
+def _id_of(request: Invocation) -> RequestId:
+    return request.effect.batch.header.job, request.effect.batch.sequences[0]
+
+
 @dataclass(slots=True)
 class _Turn:
     """A turn, with the rows that have been collected, and the time of its calls, if they run in a loop."""
@@ -179,7 +196,12 @@ class _Block:
         self._calls: BlockCalls | None = None
         """None until the first piece has been parsed."""
         self._unreadable: dict[int, str] = {}
+        self._takes_interims = False
         self._turns_left = 0
+        self._has_slot = False
+        """Whether the request keeps the instance's other requests waiting."""
+        self._answer_count = 0
+        """Changes with each answer, and when the block is closed."""
         self._timer: Timer | None = None
         self._last_portion_timer: Timer | None = None
         self._is_executing = False
@@ -192,16 +214,24 @@ class _Block:
         calls = self._calls
         return calls is None or calls.has_unstarted and not calls.ended and not self._is_executing
 
-    def on_request(self, message: Invocation, turns: int) -> None:
-        self.message, self._turns_left = message, turns
+    def on_request(self, message: Invocation, *, takes_interims: bool) -> None:
+        self.message, self._takes_interims = message, takes_interims
+        self._turns_left, self._has_slot = TURNS_PER_REQUEST, True
+        self._await_next_answer(message)
+
+    def _await_next_answer(self, message: Invocation) -> None:
         if self._needs_turn:
             self._set_timer(OVERDUE_NS, partial(self._give_up, is_slow=True))
             self._queue.wait_for_turn(self)
         else:
+            if self._has_slot:
+                self._has_slot = False
+                self._instance.scheduler.release(message.effect.invoke_id)
             self._set_timer(None)
             self._on_finished()
 
     def close(self) -> None:
+        self._answer_count += 1
         self._set_timer(None)
         if self._last_portion_timer is not None:
             self._last_portion_timer.cancel()
@@ -272,12 +302,12 @@ class _Block:
         duration_ns = turn.ends_at - self._host.now()
         if self._instance.scheduler.is_main_thread_contended():
             duration_ns = min(duration_ns, CONTENDED_SLICE_NS)
-        request = self.message
+        answer_count = self._answer_count
 
         def on_end(slice_ns: int) -> None:
             self._is_executing = False
             turn.took_ns += slice_ns
-            if request is not self.message:  # it has been answered without the last row, or cancelled
+            if answer_count != self._answer_count:  # it has been answered without the last row, or cancelled
                 calls.collect()
                 calls.return_unstarted()
                 self._end_turn()
@@ -345,10 +375,10 @@ class _Block:
             answer.has_more = calls.has_unstarted or calls.has_news or calls.is_running
             answer.is_waiting = not calls.has_unstarted
         self._turns_left -= 1
-        can_continue = answer.has_more and self._turns_left > 0 and self._needs_turn
-        if not self._queue.send(message, answer, may_be_interim=can_continue):
+        self._answer_count += 1
+        if not self._queue.send(message, answer, may_be_interim=answer.has_more and self._can_keep_request()):
             self._end_turn()
-            self.on_request(message, self._turns_left)
+            self._await_next_answer(message)
             return
         self.message = None
         if answer.has_more:
@@ -356,6 +386,13 @@ class _Block:
             self._end_turn()
         else:
             self.close()
+
+    def _can_keep_request(self) -> bool:
+        if not self._takes_interims or self._calls is None or self._calls.ended:
+            return False
+        if self._needs_turn:  # after a freeze or a partition, the client may have sent the rows elsewhere
+            return self._turns_left > 0 and self._instance.has_caller(self._key[0].client)
+        return self._calls.is_running
 
     def _return_after(self, error: Exception) -> None:
         """Answer that the rest of the block must go row by row."""
@@ -370,7 +407,7 @@ class _Block:
 
     def _execute(self, work: Callable[[], Any], on_end: Callable[[Any], None]) -> None:
         """Run `work` on the functions' thread. If it raises, the rest of the block goes row by row."""
-        request = self.message
+        answer_count = self._answer_count
 
         def run(_: None) -> Any:
             try:
@@ -380,7 +417,7 @@ class _Block:
 
         def end(values: list[Any]) -> None:
             self._is_executing = False
-            if request is not self.message:  # it has been answered without these rows, or cancelled
+            if answer_count != self._answer_count:  # it has been answered without these rows, or cancelled
                 self._end_turn()
             elif isinstance(error := values[0], Exception):
                 self._return_after(error)
