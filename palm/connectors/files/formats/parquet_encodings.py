@@ -79,5 +79,6 @@ def _are_long(runs: int, values: Any) -> bool:
 
 
 def _count_runs(values: Any) -> int:
-    changes = pyarrow.compute.not_equal(values[:-1], values[1:]).fill_null(True)
-    return 1 + int(pyarrow.compute.sum(changes).as_py() or 0)
+    # Passing a Python value to pyarrow, as to `fill_null`, would import pandas.
+    repeats = pyarrow.compute.sum(pyarrow.compute.equal(values[:-1], values[1:])).as_py()
+    return len(values) - int(repeats or 0)
