@@ -151,12 +151,12 @@ def test_only_numbers_that_rarely_repeat_lose_their_dictionary() -> None:
 
 
 @pytest.mark.parametrize("results_per_input", [2, 5, 8, 1000, 20_000])
-def test_numbers_in_runs_keep_their_dictionary_only_if_the_runs_are_long(results_per_input) -> None:
+def test_ids_in_runs_keep_their_dictionary_only_if_the_runs_are_long(results_per_input) -> None:
     ids = [number // results_per_input for number in range(20_000)]
-    table = pa.table({"id": ids, "score": [Random(id).random() for id in ids]})
+    table = pa.table({"id": ids, "score": [id % 1000 / 7 for id in ids]})
     write_tables(file := io.BytesIO(), table.schema, [table])
     group = pq.ParquetFile(file).metadata.row_group(0)
-    assert [group.column(index).has_dictionary_page for index in range(2)] == [results_per_input >= 8] * 2
+    assert [group.column(index).has_dictionary_page for index in range(2)] == [results_per_input >= 8, True]
     assert pq.read_table(file) == table
 
 

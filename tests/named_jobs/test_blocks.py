@@ -18,6 +18,7 @@ import pytest
 
 from palm import Files, Table
 from palm.connectors.files.formats import raw_csv
+from palm.core.text.names import SHIPPED
 from palm.direct.worker.blocks import answers, queue
 from palm.direct.worker.blocks.job import TURN_NS, BlockJob
 from palm.errors import DeadLettered
@@ -27,6 +28,7 @@ from palm.named_jobs.blocks.raw_rows import RawRows
 from palm.named_jobs.interim_answers import InterimQueue
 from palm.named_jobs.job_types import JobTypes
 from palm.runtime.client.observer import observe
+from palm.runtime.run_queue import RunQueue
 from palm.testing import Simulation
 from tests.direct.fast_path import take_fast_path
 from tests.direct.test_model_of_direct_jobs import supervise
@@ -432,8 +434,31 @@ def test_cancellation_reaches_a_slow_row(sim, in_blocks, after_s):
     assert sim.now - began < 1 and len(in_blocks) > 1000
 
 
+@pytest.mark.parametrize("priority", [0, 1])
+@pytest.mark.parametrize("slow_from", [2500, 3300, 4100])
 @pytest.mark.usefixtures("in_pieces")
-def test_row_that_waits_for_a_retry_holds_up_no_other_block(sim, in_blocks):
+def test_row_keeps_its_count_of_tries_if_blocks_end(sim, in_blocks, monkeypatch, priority, slow_from):
+    def nights(id):
+        return RAISES if id % 20 == 0 else LONGER if id >= slow_from else 2
+
+    monkeypatch.setattr("palm.direct.worker.blocks.job.MAX_SLOW_TURNS", 3)
+    sim.serve(Hotel, name="hotel", service_s=QUICK_S)
+    source = write_stays(sim, 5000, nights)
+
+    run = sim.client().run("job", source, "hotel.retried_untyped", priority=priority, max_failures=None)
+
+    assert run.ledger.failed == 250 and sim.count("handling") == 5000 + 2 * 250 and in_blocks
+
+
+@pytest.mark.parametrize("is_preempted", [False, True])
+@pytest.mark.usefixtures("in_pieces")
+def test_row_that_waits_for_a_retry_holds_up_no_other_block(sim, in_blocks, monkeypatch, is_preempted):
+    def finish_slowly(self, accepted, *arguments, **options):
+        """On a busy machine, any request may take longer than its estimate."""
+        return finish(self, accepted, *arguments, **options) or is_preempted and accepted.function == SHIPPED
+
+    finish = RunQueue.finish
+    monkeypatch.setattr(RunQueue, "finish", finish_slowly)
     sim.serve(Hotel, name="hotel", service_s=QUICK_S)
     source = write_stays(sim, 9000, lambda id: FLAKY if id % 2000 == 1999 else 2)
 

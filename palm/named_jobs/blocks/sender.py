@@ -36,8 +36,10 @@ BLOCKS_PER_WORKER = 4
 GIL. The other blocks keep the worker busy meanwhile.
 """
 
-MAX_BLOCKS_PER_WORKER = 16
-"""The limit that includes the blocks which only wait for a few slow rows or retries."""
+MAX_BLOCKS_PER_WORKER = 64
+"""The limit that includes the blocks which only wait for a few slow rows or retries. They span about as many
+rows as a job that goes row by row can be ahead of its oldest one.
+"""
 
 REFRESH_S = 0.25
 """How often the workers are looked up again."""

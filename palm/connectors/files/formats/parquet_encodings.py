@@ -56,17 +56,16 @@ def _leaves(path: str, values: Any, is_item: bool) -> Iterator[tuple[str, Any, b
 
 
 def _may_repeat(values: Any) -> bool:
-    """Whether a dictionary may make the file smaller. It does unless nearly all values differ, apart from short runs,
-    such as those that the results of one input have.
+    """Whether a dictionary may make the file smaller. It does unless nearly all values differ, or they ascend in short
+    runs, as the ids of a generator's results do.
     """
     if types.is_float32(values.type) or types.is_float64(values.type) or types.is_decimal128(values.type):
         sample = values.slice(0, _SAMPLE_VALUES)
-        runs = _count_runs(sample)
-        return len(sample.unique()) <= _MAX_DISTINCT_SHARE * runs or _are_long(runs, sample)
+        return len(sample.unique()) <= _MAX_DISTINCT_SHARE * len(sample)
     if (types.is_integer(values.type) or types.is_timestamp(values.type)) and len(values) > 1:
         # The first few values settle most columns.
         may_be_ids = values.null_count == 0 and _is_ascending(values[:_FEW_VALUES])
-        return not (may_be_ids and _is_ascending(values) and not _are_long(_count_runs(values), values))
+        return not (may_be_ids and _is_ascending(values) and not _has_long_runs(values))
     return True
 
 
@@ -74,11 +73,7 @@ def _is_ascending(values: Any) -> bool:
     return bool(pyarrow.compute.all(pyarrow.compute.less_equal(values[:-1], values[1:])).as_py())
 
 
-def _are_long(runs: int, values: Any) -> bool:
-    return runs * _MIN_RUN_VALUES <= len(values)
-
-
-def _count_runs(values: Any) -> int:
+def _has_long_runs(values: Any) -> bool:
     # Passing a Python value to pyarrow, as to `fill_null`, would import pandas.
     repeats = pyarrow.compute.sum(pyarrow.compute.equal(values[:-1], values[1:])).as_py()
-    return len(values) - int(repeats or 0)
+    return (len(values) - int(repeats)) * _MIN_RUN_VALUES <= len(values)
