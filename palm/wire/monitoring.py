@@ -150,7 +150,7 @@ class LostTypes(Struct, tag="lost types"):
 
 class InterimAnswer(Struct, tag="interim"):
     """An instance's answer about the message `index` of the client's job `number`, which is still running. It costs
-    both sides much less than a result, but is not repeated if it is lost.
+    both sides much less than a result, but the state machines do not resend it if it is lost.
     """
 
     number: int

@@ -3,7 +3,8 @@
 In a *turn*, a block's next rows are parsed and run for `TURN_NS`, and their outcomes are sent as an answer. A request
 gives its block a few turns, and no row starts without one, which bounds the calls that a lost client repeats. One block
 has its turn at a time, so another message waits for at most one. A request stays open while rows of its block are
-running, so that a drain waits for them, and a cancellation reaches them.
+running, so that a drain waits for them, and a cancellation reaches them. The exceptions are a request
+whose answer is too large to be interim, and one that was meant for another worker.
 
 Everything here runs on the event loop, except for the work that it gives to the executor.
 """
@@ -32,7 +33,7 @@ from palm.runtime.user_code.queues.invocation import Invocation
 from palm.wire.monitoring import InterimAnswer, encode_large_message
 
 TURNS_PER_REQUEST = 8
-"""Enough for most blocks. A request costs the client and the worker about a fifth of a turn."""
+"""Enough for most blocks. A request costs the client and the worker more CPU time than an interim answer."""
 
 MAX_INTERIM_BYTES = 1 << 20
 """A larger answer ends its request, so that a client which is behind receives only a few."""

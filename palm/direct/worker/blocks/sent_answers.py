@@ -1,4 +1,4 @@
-"""Keeps a worker's latest interim answers, so that a broken connection repeats no calls."""
+"""Keeps a worker's latest interim answers, so that it can resend those that a broken connection has lost."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.ports.host import Host, Timer
 
 KEPT_REQUESTS = 16
-"""A client asks again as soon as a request has ended, and meanwhile only its few other requests can run."""
+"""Enough for the running blocks of a few jobs. If an older request has lost answers, their rows run again."""
 
 RequestId = tuple[JobId, int]
 """The job that carries a request, and the request's index in it."""
